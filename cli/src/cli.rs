@@ -21,7 +21,7 @@ use crate::verbs::{
     max_term_width = 100,
     after_help = "Exit codes: 0 success; 1 failure; 2 usage error; 3 not found; 4 conflict;\n5 control plane unreachable; 124 timed out; 141 stdout was closed.\nexec, attach and run -i exit with the remote process's code."
 )]
-pub struct Cli {
+pub(crate) struct Cli {
     #[command(flatten)]
     pub global: Global,
     #[command(subcommand)]
@@ -30,7 +30,7 @@ pub struct Cli {
 
 /// The verbs.
 #[derive(Subcommand, Debug)]
-pub enum Verb {
+pub(crate) enum Verb {
     /// Create or update objects from manifests
     #[command(after_help = apply::EXAMPLES)]
     Apply(apply::Args),
@@ -172,7 +172,7 @@ pub enum Verb {
 }
 
 /// The arguments, with the examples of a verb repeated below its own sub-commands.
-pub fn command() -> clap::Command {
+pub(crate) fn command() -> clap::Command {
     let verbs = Cli::command();
     let names: Vec<String> = verbs.get_subcommands().map(|v| v.get_name().to_owned()).collect();
     names.into_iter().fold(verbs, |all, name| {
@@ -204,7 +204,7 @@ fn with_examples(command: clap::Command, path: &str, examples: &str) -> clap::Co
 
 impl Cli {
     /// Runs the verb.
-    pub async fn run(self) -> Result<(), CliError> {
+    pub(crate) async fn run(self) -> Result<(), CliError> {
         let g = &self.global;
         let session = || Session::open(g);
         match self.verb {

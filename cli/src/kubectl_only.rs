@@ -65,7 +65,7 @@ const FLAGS: &[(&str, &str)] = &[
 const OWN_COMMANDS: &str = "check cluster dashboard image net node volume why";
 
 /// The message for a command line that failed to parse at such a command or flag.
-pub fn advice(error: &clap::Error, program: &clap::Command, words: &[std::ffi::OsString]) -> Option<String> {
+pub(crate) fn advice(error: &clap::Error, program: &clap::Command, words: &[std::ffi::OsString]) -> Option<String> {
     let unknown = error.get(ContextKind::InvalidSubcommand).or(error.get(ContextKind::InvalidArg))?.to_string();
     let parent = words.iter().take_while(|word| **word != *unknown).find_map(|word| program.find_subcommand(word));
     let parent = parent.map_or("", clap::Command::get_name);

@@ -6,7 +6,7 @@ use std::ffi::OsString;
 use clap::{Arg, ArgAction, Command};
 
 /// A command line as clap takes it. What is no switch of the chosen verb stays as it is, for clap to refuse.
-pub fn plain(mut command: &Command, mut words: Vec<OsString>) -> Vec<OsString> {
+pub(crate) fn plain(mut command: &Command, mut words: Vec<OsString>) -> Vec<OsString> {
     // What follows belongs to another program.
     let end = words.iter().position(|w| w == "--").unwrap_or(words.len());
     let others = words.split_off(end);

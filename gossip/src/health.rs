@@ -51,7 +51,7 @@ impl Health {
     }
 
     /// Does a timer that is this late say anything about us?
-    pub fn is_late(&self, late: Duration) -> bool {
+    pub(crate) fn is_late(&self, late: Duration) -> bool {
         late >= self.late
     }
 
@@ -61,12 +61,12 @@ impl Health {
     }
 
     /// By how much suspicion is lengthened.
-    pub fn multiplier(&self) -> u32 {
+    pub(crate) fn multiplier(&self) -> u32 {
         1 + self.score
     }
 
     /// A timer fired `late`. True: doubt begins (again).
-    pub fn on_lateness(&mut self, late: Duration, now: Duration) -> bool {
+    pub(crate) fn on_lateness(&mut self, late: Duration, now: Duration) -> bool {
         if !self.is_late(late) {
             return false;
         }
@@ -79,7 +79,7 @@ impl Health {
     }
 
     /// `member` answered the probe that was sent at `sent`.
-    pub fn on_ack(&mut self, member: SocketAddr, sent: Duration, members: usize) {
+    pub(crate) fn on_ack(&mut self, member: SocketAddr, sent: Duration, members: usize) {
         self.score = self.score.saturating_sub(1);
         self.silent_failures = 0;
         if let Some(doubt) = &mut self.doubting
@@ -94,7 +94,7 @@ impl Health {
 
     /// A probe failed. `silent`: nothing at all arrived from anybody since it was sent;
     /// `members`: how many others were thought to be there to be heard.
-    pub fn on_probe_failed(&mut self, silent: bool, members: usize) {
+    pub(crate) fn on_probe_failed(&mut self, silent: bool, members: usize) {
         if !silent || members < 2 {
             self.silent_failures = 0;
             return;

@@ -234,18 +234,18 @@ impl Seal {
     }
 
     /// So much time has gone by since the start.
-    pub fn on_time(&mut self, since_start: Duration) {
+    pub(crate) fn on_time(&mut self, since_start: Duration) {
         let millis = u64::try_from(since_start.as_millis()).unwrap_or(u64::MAX);
         self.epoch_max = self.epoch_max_at_start.saturating_add(millis);
     }
 
     /// The highest epoch that is accepted now.
-    pub fn epoch_max(&self) -> u64 {
+    pub(crate) fn epoch_max(&self) -> u64 {
         self.epoch_max
     }
 
     /// Goes on under a higher epoch; a lower one is ignored.
-    pub fn raise_epoch(&mut self, epoch: u64) {
+    pub(crate) fn raise_epoch(&mut self, epoch: u64) {
         if epoch > self.epoch {
             self.epoch = epoch;
             self.counter = 0;

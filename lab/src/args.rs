@@ -14,7 +14,7 @@ use trellis_lab_core::{
 /// The lab needs root. For other users, trellis-lab re-runs itself through sudo.
 #[derive(Parser, Debug)]
 #[command(name = "trellis-lab", version = trellis_proto::version::program(), propagate_version = true, after_help = EXAMPLES)]
-pub struct Args {
+pub(crate) struct Args {
     /// Name of the lab [default: "lab"; for `up -f`, the `name` in the file]
     #[arg(long, short = 'n', global = true, env = "TRELLIS_LAB")]
     pub name: Option<String>,
@@ -351,7 +351,7 @@ pub struct Up {
 }
 
 impl Up {
-    pub fn disk_bytes(&self) -> Option<u64> {
+    pub(crate) fn disk_bytes(&self) -> Option<u64> {
         let bytes = self.disk_size.map_or(trellis_lab_core::backend::DEFAULT_DISK_BYTES, |gib| gib << 30);
         (!self.no_disks).then_some(bytes)
     }

@@ -22,7 +22,7 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_NAMES: u32 = 2_000;
 const DAEMONS: [&str; 3] = ["control-plane", "node-agent", "netd"];
 
-pub fn print_script(shell: Shell) -> ExitCode {
+pub(crate) fn print_script(shell: Shell) -> ExitCode {
     let written = std::io::stdout().write_all(shell.script("trellis-lab").as_bytes());
     if written.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
@@ -60,7 +60,7 @@ pub fn values(at: &Position<'_>) -> Values {
 }
 
 /// The command line that a user probably means by a word that is no command.
-pub fn suggestion(word: &str) -> Option<String> {
+pub(crate) fn suggestion(word: &str) -> Option<String> {
     match word {
         "get" | "apply" | "describe" | "why" | "top" | "drain" => Some(format!("trellis {word}")),
         "create" | "init" => Some("trellis-lab up".to_owned()),

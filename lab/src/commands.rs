@@ -54,7 +54,7 @@ const REMAINS_LIMIT: Duration = Duration::from_secs(5);
 const FOLLOW_PERIOD: Duration = Duration::from_millis(200);
 const UNSYNCED_WRITES_SURVIVE: &str = "unsynced writes survive `kill`";
 
-pub fn dispatch(args: Args) -> Result<ExitCode> {
+pub(crate) fn dispatch(args: Args) -> Result<ExitCode> {
     if let Command::Chaos(command) = &args.command
         && !command.needs_lab()
     {

@@ -28,7 +28,7 @@ pub fn run(lab: &dyn Lifecycle, options: &Expose) -> Result<()> {
 }
 
 /// Users of kubectl type `-n` for the Service's namespace.
-pub fn open_lab(name: Option<&str>) -> Result<Namespaces> {
+pub(crate) fn open_lab(name: Option<&str>) -> Result<Namespaces> {
     match (open(name.unwrap_or(DEFAULT_NAME)), name) {
         (Err(Error::NoLab { path, .. }), Some(name)) => Err(Error::Lacking {
             what: format!("lab {name:?} not found in {}", path.display()),

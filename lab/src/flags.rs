@@ -14,7 +14,7 @@ const SHOW_LABS: &str = "status, list, snapshot list";
 const NEEDS_VAGRANT: &str = "it applies only to VMs; add --vagrant";
 const VMS_HAVE_NO_NAME: &str = "--vagrant acts on the VMs of the Vagrantfile; choose those with --vagrant-dir";
 
-pub const RULES: &[Rule] = &[
+pub(crate) const RULES: &[Rule] = &[
     Rule::accept(CHANGE_OR_ENTER_A_LAB, GLOBAL),
     Rule::refuse(CHANGE_OR_ENTER_A_LAB, "--vagrant-dir", NEEDS_VAGRANT).unless("--vagrant"),
     Rule::refuse(CHANGE_OR_ENTER_A_LAB, "--name", VMS_HAVE_NO_NAME).when("--vagrant"),

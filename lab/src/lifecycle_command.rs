@@ -206,13 +206,13 @@ fn stop(lab: &dyn Lifecycle, grace: Duration) -> Result<()> {
     Ok(())
 }
 
-pub fn start_all(lab: &dyn Lifecycle) -> Result<()> {
+pub(crate) fn start_all(lab: &dyn Lifecycle) -> Result<()> {
     let ((), seconds) = timed(|progress| lifecycle::start_all(lab, progress))?;
     println!("lab {} is up again after {seconds:.1} s", lab.topology().name);
     Ok(())
 }
 
-pub fn set_storage(lab: &dyn Lifecycle, storage: Storage, classes: &[String]) -> Result<()> {
+pub(crate) fn set_storage(lab: &dyn Lifecycle, storage: Storage, classes: &[String]) -> Result<()> {
     let (lines, _) = timed(|progress| lifecycle::set_storage(lab, storage, classes, progress))?;
     lines.iter().for_each(|line| println!("{line}"));
     Ok(())

@@ -10,7 +10,7 @@ use trellis_lab_core::{
     lifecycle::status,
 };
 
-pub const DEFAULT_NAME: &str = "lab";
+pub(crate) const DEFAULT_NAME: &str = "lab";
 
 pub(crate) fn open(name: &str) -> Result<Namespaces> {
     Namespaces::open(name, own_exe()?)

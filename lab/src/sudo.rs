@@ -18,7 +18,7 @@ const PRESERVED: [&str; 7] =
 pub(crate) const INHERIT: &str = "--inherit-sudo-environment";
 
 /// Replaces this process with the same command under sudo. Returns only if that fails.
-pub fn reexec(exe: &std::path::Path) -> Error {
+pub(crate) fn reexec(exe: &std::path::Path) -> Error {
     let mut args = std::env::args_os();
     let invoked_as = args.next().unwrap_or_default();
     let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());

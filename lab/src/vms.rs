@@ -25,7 +25,7 @@ use trellis_lab_core::{
 };
 
 /// Does what was asked.
-pub fn dispatch(args: &Args) -> Result<ExitCode> {
+pub(crate) fn dispatch(args: &Args) -> Result<ExitCode> {
     let folder = vagrant_dir(args.vagrant_dir.clone(), std::env::var_os("VAGRANT_CWD"));
     let folder = folder.canonicalize().map_err(Error::io(folder.display().to_string()))?;
     let lab = Vagrant::open(&folder)?;

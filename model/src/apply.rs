@@ -171,7 +171,7 @@ pub fn apply(kind: Resource, live: &Value, manifest: &Value) -> Value {
 /// `live`, without what `last` had and `new` lacks, and with all of `new` set.
 ///
 /// If `new` contains a malformed patch directive, the result is `new` itself, and decoding it reports the field.
-pub fn three_way(kind: Resource, last: Option<&Value>, live: &Value, new: &Value) -> Value {
+pub(crate) fn three_way(kind: Resource, last: Option<&Value>, live: &Value, new: &Value) -> Value {
     patched(Some(kind), last, live, new.clone()).unwrap_or_else(|_| new.clone())
 }
 

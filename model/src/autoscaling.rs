@@ -100,7 +100,7 @@ impl<'a> AdapterMetric<'a> {
 }
 
 /// Whether a metric is of type Object or External. Only those have a value while the workload has no Pods.
-pub fn has_metric_without_pods(spec: &HorizontalPodAutoscalerSpec) -> bool {
+pub(crate) fn has_metric_without_pods(spec: &HorizontalPodAutoscalerSpec) -> bool {
     spec.metrics.iter().flatten().any(|metric| matches!(metric.type_.as_str(), "Object" | "External"))
 }
 

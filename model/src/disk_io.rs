@@ -6,7 +6,7 @@ use crate::Quantity;
 use crate::field::{FieldError, Path};
 
 /// The annotations, in the order of [`DiskLimits`].
-pub const ANNOTATIONS: [&str; 4] = [
+pub(crate) const ANNOTATIONS: [&str; 4] = [
     "trellis.dev/disk-read-bytes-per-second",
     "trellis.dev/disk-write-bytes-per-second",
     "trellis.dev/disk-read-iops",

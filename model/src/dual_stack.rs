@@ -47,7 +47,7 @@ impl IpFamily {
     }
 
     /// The inverse of [`Self::name`].
-    pub fn from_name(name: &str) -> Option<Self> {
+    pub(crate) fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|family| family.name() == name)
     }
 

@@ -3,7 +3,7 @@
 use k8s_openapi::api::core::v1::{Container, EphemeralContainer, PodSpec};
 
 /// Every field but `targetContainerName`.
-pub fn as_container(c: &EphemeralContainer) -> Container {
+pub(crate) fn as_container(c: &EphemeralContainer) -> Container {
     Container {
         args: c.args.clone(),
         command: c.command.clone(),

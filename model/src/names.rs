@@ -81,7 +81,7 @@ impl fmt::Display for Revision {
 }
 
 /// Longest DNS-1123 label, RFC 1123 section 2.1.
-pub const LABEL_MAX_BYTES: usize = 63;
+pub(crate) const LABEL_MAX_BYTES: usize = 63;
 /// Longest DNS-1123 subdomain, RFC 1123 section 2.1.
 pub const SUBDOMAIN_MAX_BYTES: usize = 253;
 
@@ -143,7 +143,7 @@ pub fn check_dns1123_subdomain(s: &str) -> Vec<String> {
 
 /// Kubernetes' complaints about `s` as a DNS-1123 subdomain in which labels may hold and begin with
 /// '_', as service records do; none when it is one.
-pub fn check_dns1123_subdomain_with_underscore(s: &str) -> Vec<String> {
+pub(crate) fn check_dns1123_subdomain_with_underscore(s: &str) -> Vec<String> {
     let is = |label: &str| {
         let rest = label.strip_prefix('_').unwrap_or(label);
         !rest.starts_with('_') && !rest.ends_with('_') && is_label(&rest.replace('_', "0"))
@@ -187,7 +187,7 @@ pub fn check_label_value(s: &str) -> Vec<String> {
 }
 
 /// Kubernetes' complaints about a named port (IANA service name, RFC 6335 section 5.1).
-pub fn check_port_name(s: &str) -> Vec<String> {
+pub(crate) fn check_port_name(s: &str) -> Vec<String> {
     let b = s.as_bytes();
     let is_well_formed = !b.is_empty() && b.iter().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || *c == b'-');
     let syntax = "must contain only alpha-numeric characters (a-z, 0-9), and hyphens (-)";
@@ -206,7 +206,7 @@ pub fn check_port_name(s: &str) -> Vec<String> {
 
 /// Letters and digits that make no words and are not mistaken for each other; Kubernetes'
 /// `rand.String` and `SafeEncodeString` use them.
-pub const SAFE_ALPHABET: &[u8; 27] = b"bcdfghjklmnpqrstvwxz2456789";
+pub(crate) const SAFE_ALPHABET: &[u8; 27] = b"bcdfghjklmnpqrstvwxz2456789";
 
 /// Characters that generateName appends, as in Kubernetes.
 const SUFFIX_LEN: usize = 5;
@@ -233,7 +233,7 @@ pub fn event_name(about: &str, suffix: &str) -> String {
 }
 
 /// One message for each reason why the name cannot be a segment of a URL path.
-pub fn check_path_segment(name: &str) -> Vec<String> {
+pub(crate) fn check_path_segment(name: &str) -> Vec<String> {
     let problems = [
         (name == "." || name == "..").then(|| format!("may not be '{name}'")),
         name.contains('/').then(|| "may not contain '/'".to_owned()),

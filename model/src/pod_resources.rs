@@ -17,7 +17,7 @@ use crate::validate::quantities;
 const SHARED: [&str; 2] = ["cpu", "memory"];
 
 /// `spec.resources`, if it has a request or a limit.
-pub fn of_spec(spec: &PodSpec) -> Option<&ResourceRequirements> {
+pub(crate) fn of_spec(spec: &PodSpec) -> Option<&ResourceRequirements> {
     let resources = spec.resources.as_ref()?;
     let is_set = [&resources.requests, &resources.limits].into_iter().flatten().any(|list| !list.is_empty());
     is_set.then_some(resources)

@@ -10,7 +10,7 @@ use crate::service::ServiceType;
 use crate::{Quantity, Resource, storage};
 
 /// The scopes that select Pods.
-pub const SCOPES: &[&str] =
+pub(crate) const SCOPES: &[&str] =
     &["BestEffort", "CrossNamespacePodAffinity", "NotBestEffort", "NotTerminating", "PriorityClass", "Terminating"];
 /// The scope that selects claims.
 pub(crate) const CLAIM_SCOPE: &str = "VolumeAttributesClass";
@@ -28,7 +28,7 @@ pub fn add(total: &mut Usage, other: Usage) {
 }
 
 /// Whether Kubernetes accepts this name without a domain.
-pub fn is_standard(name: &str) -> bool {
+pub(crate) fn is_standard(name: &str) -> bool {
     let bare = name.strip_prefix("requests.").or_else(|| name.strip_prefix("limits.")).unwrap_or(name);
     let counts =
         ["configmaps", "persistentvolumeclaims", "pods", "replicationcontrollers", "resourcequotas", "secrets"];

@@ -5,7 +5,7 @@ use std::net::Ipv6Addr;
 use std::str::FromStr;
 
 /// How a [`Url`] begins.
-pub const SCHEME: &str = "s3://";
+pub(crate) const SCHEME: &str = "s3://";
 /// S3 allows 1024 bytes. The rest is left for the names of scheduled backups.
 const MAX_KEY_BYTES: usize = 900;
 const MAX_ENDPOINT_BYTES: usize = 512;

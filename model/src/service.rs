@@ -16,7 +16,7 @@ pub const NODE_PORTS: RangeInclusive<u16> = 30000..=32767;
 /// Every node port takes an operation in the transaction that stores the Service, and an update may replace them all.
 pub const MAX_PORTS: usize = 400;
 /// `spec.clusterIP` of a headless Service.
-pub const HEADLESS: &str = "None";
+pub(crate) const HEADLESS: &str = "None";
 
 /// `spec.type`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -121,7 +121,7 @@ pub fn ranges(object: &ServiceCIDR) -> impl Iterator<Item = IpNetwork> {
 }
 
 /// Whether clients outside the cluster can reach it, so that `externalTrafficPolicy` applies.
-pub fn is_externally_accessible(spec: &ServiceSpec) -> bool {
+pub(crate) fn is_externally_accessible(spec: &ServiceSpec) -> bool {
     match ServiceType::of(spec) {
         ServiceType::NodePort | ServiceType::LoadBalancer => true,
         ServiceType::ClusterIp => spec.external_ips.as_ref().is_some_and(|ips| !ips.is_empty()),

@@ -11,9 +11,9 @@ pub const ROOT_CA_KEY: &str = "ca.crt";
 /// The lifetime of a token whose request names none.
 pub const DEFAULT_TOKEN_SECONDS: i64 = 3600;
 /// The shortest lifetime of a token.
-pub const MIN_TOKEN_SECONDS: i64 = 600;
+pub(crate) const MIN_TOKEN_SECONDS: i64 = 600;
 /// The longest lifetime of a token.
-pub const MAX_TOKEN_SECONDS: i64 = 1 << 32;
+pub(crate) const MAX_TOKEN_SECONDS: i64 = 1 << 32;
 
 /// The name of the Pod's ServiceAccount.
 pub fn name_of(spec: &PodSpec) -> &str {

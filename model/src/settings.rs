@@ -23,7 +23,7 @@ use crate::tunnel::{Mode, UnknownMode};
 use crate::virtual_ip::{self, Pool, PoolError};
 
 /// The longest value, in bytes.
-pub const MAX_VALUE_BYTES: usize = 1024;
+pub(crate) const MAX_VALUE_BYTES: usize = 1024;
 const HOUR: u64 = 3600;
 
 /// Every setting, in the order in which they are listed.
@@ -296,7 +296,7 @@ pub enum BackupDestination {
 }
 
 /// [`BACKUP_DESTINATION`], if it is an absolute path.
-pub const BACKUP_DIRECTORY: Setting<Option<PathBuf>> = Setting {
+pub(crate) const BACKUP_DIRECTORY: Setting<Option<PathBuf>> = Setting {
     name: "backup-directory",
     default: "auto",
     help: "Directory for scheduled backups on each member; auto is backups/ in its data directory",

@@ -31,7 +31,7 @@ pub const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
 /// The annotation that marks the default StorageClass.
 pub const IS_DEFAULT_CLASS: &str = "storageclass.kubernetes.io/is-default-class";
 /// The predecessor of `spec.storageClassName`, which manifests still use.
-pub const BETA_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
+pub(crate) const BETA_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
 /// Keeps a claim while a Pod uses it.
 pub const CLAIM_PROTECTION: &str = "kubernetes.io/pvc-protection";
 /// Keeps a volume while it is bound, and until its node has deleted the data.
@@ -46,11 +46,11 @@ pub const DIRECTORY_ADOPTED: &str = "DirectoryAdopted";
 /// `status.reason` of a released volume whose deletion has begun and cannot be withdrawn.
 pub const DIRECTORY_DELETING: &str = "DirectoryDeleting";
 /// [`DIRECTORY_DELETING`] for a volume whose path is not the directory with its own name.
-pub const ADOPTED_DIRECTORY_DELETING: &str = "AdoptedDirectoryDeleting";
+pub(crate) const ADOPTED_DIRECTORY_DELETING: &str = "AdoptedDirectoryDeleting";
 /// The agent's default data directory, which `spec.local.path` shows. An agent with another one uses its own.
 pub const AGENT_DATA_DIRECTORY: &str = "/var/lib/trellis/node-agent";
 /// The StorageClass parameter that gives each volume a hard size limit.
-pub const ENFORCE_SIZE_PARAMETER: &str = "enforceSize";
+pub(crate) const ENFORCE_SIZE_PARAMETER: &str = "enforceSize";
 /// The annotation, with the value `true`, of a volume that has a hard size limit.
 pub const ENFORCE_SIZE: &str = "trellis.dev/enforce-size";
 /// The annotation of a size-limited volume whose file system has yet to grow: the size that it has meanwhile.

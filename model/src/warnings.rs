@@ -287,7 +287,7 @@ pub fn findings(kind: Resource, manifest: &Value) -> Vec<Finding> {
 }
 
 /// One warning for each field of the manifest's Pod spec that Trellis does not support, and each that it drops.
-pub fn unacted(kind: Resource, manifest: &Value) -> Vec<String> {
+pub(crate) fn unacted(kind: Resource, manifest: &Value) -> Vec<String> {
     let mut paths = Vec::new();
     if let Some((spec, path)) = pod_spec_in(kind, manifest) {
         pod_spec(Some(spec), &path, &mut paths);

@@ -85,7 +85,7 @@ pub async fn run(settings: Settings, stop: impl Future<Output = ()>) -> anyhow::
 }
 
 /// Like [`run`], and serves metrics and health checks on `metrics_address`.
-pub async fn run_monitored(
+pub(crate) async fn run_monitored(
     settings: Settings,
     metrics_address: monitoring::Address,
     stop: impl Future<Output = ()>,

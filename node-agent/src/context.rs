@@ -32,7 +32,7 @@ use trellis_pod_machine::{event::Now, status};
 use trellis_proto::client::Connection;
 
 /// Sandboxes and containers made at once: beyond this they only take CPU from each other.
-pub const STARTS_AT_ONCE: usize = 8;
+pub(crate) const STARTS_AT_ONCE: usize = 8;
 
 /// The configuration, clients and caches of a running agent.
 #[derive(Debug)]
@@ -102,7 +102,7 @@ pub struct Context {
 
 impl Context {
     /// Where a Pod's shim has its folder.
-    pub fn shim_dir(&self, uid: &str) -> PathBuf {
+    pub(crate) fn shim_dir(&self, uid: &str) -> PathBuf {
         self.run_dir.join("shims").join(uid)
     }
 
@@ -112,7 +112,7 @@ impl Context {
     }
 
     /// A machine's deadline as an instant.
-    pub fn instant(&self, at: Duration) -> Instant {
+    pub(crate) fn instant(&self, at: Duration) -> Instant {
         self.clock.instant(at)
     }
 
@@ -129,7 +129,7 @@ impl Context {
     }
 
     /// What env and volumes may ask about node and Pod.
-    pub fn facts(&self, pod: &Pod, pod_ips: &[String]) -> Facts {
+    pub(crate) fn facts(&self, pod: &Pod, pod_ips: &[String]) -> Facts {
         Facts {
             node_name: self.node_name.clone(),
             host_ips: self.host_ips(pod),

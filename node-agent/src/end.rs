@@ -49,7 +49,7 @@ pub struct Ending {
 
 /// What happened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Ended {
+pub(crate) struct Ended {
     /// Pods that ran.
     pub pods: usize,
     /// Containers that were killed when the grace was over.
@@ -63,7 +63,7 @@ pub struct Ended {
 ///
 /// # Errors
 /// Those of the first Pod that cannot be ended or removed; the others are ended all the same.
-pub fn end_pods(what: &Ending) -> anyhow::Result<Ended> {
+pub(crate) fn end_pods(what: &Ending) -> anyhow::Result<Ended> {
     crate::transfer::thaw_abandoned(&what.run_dir, &what.cgroup_root);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let (mut done, failed) = runtime.block_on(terminate_all(what));

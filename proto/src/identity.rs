@@ -10,9 +10,9 @@ pub const ADMINS: &str = "trellis:admins";
 /// Subject organisation of control-plane members.
 pub const MEMBERS: &str = "trellis:members";
 /// Subject organisation of node agents.
-pub const AGENTS: &str = "trellis:agents";
+pub(crate) const AGENTS: &str = "trellis:agents";
 /// Subject organisation of network daemons.
-pub const NETDS: &str = "trellis:netds";
+pub(crate) const NETDS: &str = "trellis:netds";
 
 /// The server name every member's certificate carries, whatever its address.
 pub const MEMBER_SERVER_NAME: &str = "control-plane.trellis";

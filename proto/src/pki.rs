@@ -20,7 +20,8 @@ mod seal;
 mod signing_request;
 mod successor;
 
-pub use access::{USERS, UserSubject, server_names, token_key};
+pub(crate) use access::USERS;
+pub use access::{UserSubject, server_names, token_key};
 use seal::ENVELOPE_VERSION;
 pub use seal::{Key, base64, from_base64, hex, open, seal};
 pub use signing_request::{SigningRequest, check_certificates};
@@ -33,9 +34,9 @@ pub const CA_LIFETIME: Duration = Duration::from_secs(10 * 365 * 86_400);
 pub const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(365 * 86_400);
 /// Administrators' live so long at least: unlike a daemon, a person is not there to renew one in time that lives
 /// for hours.
-pub const ADMIN_LIFETIME_MIN: Duration = Duration::from_secs(7 * 86_400);
+pub(crate) const ADMIN_LIFETIME_MIN: Duration = Duration::from_secs(7 * 86_400);
 /// Certificates are valid from an hour ago, so that a machine whose clock is behind can join.
-pub const CLOCK_SKEW: Duration = Duration::from_secs(3_600);
+pub(crate) const CLOCK_SKEW: Duration = Duration::from_secs(3_600);
 
 /// Ties a sealed CA key to its purpose.
 pub const CA_KEY_CONTEXT: &[u8] = b"trellis ca key";
@@ -204,7 +205,7 @@ pub fn request_key(csr_pem: &str) -> Result<String, PkiError> {
 
 /// The same of the public key in a certificate (DER); `None` when that is none.
 #[must_use]
-pub fn certificate_key(der: &[u8]) -> Option<String> {
+pub(crate) fn certificate_key(der: &[u8]) -> Option<String> {
     use x509_parser::prelude::{FromDer, X509Certificate};
     let (_, certificate) = X509Certificate::from_der(der).ok()?;
     Some(hex(&Sha256::digest(certificate.public_key().raw)))

@@ -119,7 +119,7 @@ impl Lease {
     }
 
     /// Ready when the time is over.
-    pub fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+    pub(crate) fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.ends.as_mut().poll(cx)
     }
 }

@@ -58,7 +58,7 @@ pub fn failures() -> u64 {
 
 /// Why a certificate was not renewed.
 #[derive(Debug, thiserror::Error)]
-pub enum RenewalError {
+pub(crate) enum RenewalError {
     /// A file could not be read or written.
     #[error("{path}: {source}")]
     Io {

@@ -9,7 +9,7 @@ use tonic::metadata::{MetadataMap, MetadataValue};
 use crate::api::MemberRoundTrips;
 
 /// The metadata key of an encoded [`MemberRoundTrips`].
-pub const METADATA: &str = "trellis-round-trips-bin";
+pub(crate) const METADATA: &str = "trellis-round-trips-bin";
 
 /// From the leader to each member, by member ID.
 pub type RoundTrips = BTreeMap<u64, Duration>;

@@ -34,7 +34,7 @@ pub fn notify(state: &str) {
 /// How often [`ALIVE`] is to be sent: a third of what the service manager allows, so that one late
 /// turn is no death. `None`: it does not watch this process.
 #[must_use]
-pub fn watchdog_period() -> Option<Duration> {
+pub(crate) fn watchdog_period() -> Option<Duration> {
     let var = |name: &str| std::env::var(name).ok();
     period(var("WATCHDOG_USEC").as_deref(), var("WATCHDOG_PID").as_deref(), std::process::id())
 }

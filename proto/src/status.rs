@@ -53,7 +53,7 @@ pub fn throttled(status: &Status) -> bool {
 
 /// Is it TLS that said no, on the way to a member? A member's own refusal carries details.
 #[must_use]
-pub fn refused_by_tls(status: &Status) -> bool {
+pub(crate) fn refused_by_tls(status: &Status) -> bool {
     status.code() == Code::Unauthenticated && details(status).is_none()
 }
 

@@ -130,7 +130,7 @@ impl Credentials {
     }
 
     /// To be held from reading the key until its new certificate is written, because a CA rotation replaces the key.
-    pub async fn lock_files(&self) -> MutexGuard<'_, ()> {
+    pub(crate) async fn lock_files(&self) -> MutexGuard<'_, ()> {
         self.writing.lock().await
     }
 

@@ -56,7 +56,7 @@ pub(crate) fn elements(list: &Value) -> impl Iterator<Item = &Value> {
 
 impl Chart {
     /// The dependencies in its `Chart.yaml`, or else the chart itself, with their parts of its `values.yaml`.
-    pub fn or_dependencies(self, content: &Value, mut values: Value) -> Vec<Self> {
+    pub(crate) fn or_dependencies(self, content: &Value, mut values: Value) -> Vec<Self> {
         let dependency = |entry: &Value| {
             let name = entry["name"].as_str()?;
             let own = values.get_mut(entry["alias"].as_str().unwrap_or(name)).map(Value::take);

@@ -154,7 +154,7 @@ impl<'a> Inventory<'a> {
         self.service_ranges.iter().chain(&self.pod_ranges).copied()
     }
 
-    pub fn has_cluster(&self) -> bool {
+    pub(crate) fn has_cluster(&self) -> bool {
         self.nodes.is_some()
     }
 

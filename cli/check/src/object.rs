@@ -202,7 +202,7 @@ impl Object {
         self.api_version.split_once('/').map_or("", |(group, _)| group)
     }
 
-    pub fn is_custom(&self) -> bool {
+    pub(crate) fn is_custom(&self) -> bool {
         is_custom_group(self.group()) && !self.kind.is_empty()
     }
 
@@ -211,7 +211,7 @@ impl Object {
     }
 
     /// Whether it is a Pod or creates Pods.
-    pub fn is_workload(&self) -> bool {
+    pub(crate) fn is_workload(&self) -> bool {
         if self.is_custom() {
             return self.has_pod_template();
         }
@@ -219,7 +219,7 @@ impl Object {
         Resource::ALL.iter().any(has_pods)
     }
 
-    pub fn is_cluster_state(&self) -> bool {
+    pub(crate) fn is_cluster_state(&self) -> bool {
         let is_own = matches!(
             (self.kind.as_str(), self.namespace.as_str(), self.name.as_str()),
             ("Service", "default", "kubernetes") | ("ServiceCIDR", "", "kubernetes")

@@ -56,7 +56,7 @@ pub(crate) struct Checked {
 }
 
 impl Checked {
-    pub fn of_object(object: &Object, workload: bool, findings: Vec<Finding>) -> Self {
+    pub(crate) fn of_object(object: &Object, workload: bool, findings: Vec<Finding>) -> Self {
         Self {
             api_version: shorten(&object.api_version),
             kind: shorten(&object.kind),
@@ -66,7 +66,7 @@ impl Checked {
         }
     }
 
-    pub fn of_chart(origin: &str, name: &str, findings: Vec<Finding>) -> Self {
+    pub(crate) fn of_chart(origin: &str, name: &str, findings: Vec<Finding>) -> Self {
         let reported = |Finding { rule, field, message, .. }| Reported {
             verdict: Verdict::of(rule.impact),
             rule: rule.name,
@@ -117,7 +117,7 @@ pub(crate) enum Reason {
 
 impl Reason {
     /// Whether what is skipped for it may hold objects to apply.
-    pub fn is_gap(self) -> bool {
+    pub(crate) fn is_gap(self) -> bool {
         !matches!(self, Self::Generated | Self::NotKubernetes | Self::OtherFile)
     }
 }

@@ -33,7 +33,7 @@ impl<'a> Scan<'a> {
         Self { inventory, findings: Vec::new(), sets_kubelet_directory: false }
     }
 
-    pub fn walk(&mut self, value: &Value, path: &str) {
+    pub(crate) fn walk(&mut self, value: &Value, path: &str) {
         for (i, item) in elements(value).enumerate() {
             self.walk(item, &format!("{path}[{i}]"));
         }

@@ -191,7 +191,7 @@ fn reason(s: &Status) -> String {
 }
 
 /// What the server says, all causes listed.
-pub fn server_text(s: &Status) -> String {
+pub(crate) fn server_text(s: &Status) -> String {
     if std::error::Error::source(s).is_some_and(|source| source.is::<LoginError>()) {
         return format!("error: {}", s.message());
     }

@@ -37,7 +37,7 @@ pub struct Lab {
 }
 
 /// The lab's directory, if the endpoint is a socket in `LAB/nodes/NODE/run/`.
-pub fn directory_of(endpoint: &str) -> Option<&Path> {
+pub(crate) fn directory_of(endpoint: &str) -> Option<&Path> {
     let socket = Path::new(endpoint.strip_prefix("unix://")?);
     socket.ancestors().nth(3).filter(|directory| directory.ends_with("nodes"))?.parent()
 }
@@ -51,7 +51,7 @@ impl Lab {
     }
 
     /// Says how to start the lab, if all its control-plane nodes are certainly off.
-    pub fn why_off(&self) -> Option<String> {
+    pub(crate) fn why_off(&self) -> Option<String> {
         let file: LabFile = serde_json::from_slice(&fs::read(self.directory.join("lab.json")).ok()?).ok()?;
         let Topology { name, nodes } = file.topology;
         let mut members = nodes.iter().filter(|node| node.roles.contains(&Role::ControlPlane));

@@ -74,12 +74,12 @@ impl<'a> Context<'a> {
         Self { namespace, ..self }
     }
 
-    pub fn for_dependency(self, namespace: &'a str) -> Self {
+    pub(crate) fn for_dependency(self, namespace: &'a str) -> Self {
         Self { namespace, is_dependency: true, ..self.quietly() }
     }
 
     /// Records no passed checks, whose wording would suggest that they are about the user's object.
-    pub fn quietly(self) -> Self {
+    pub(crate) fn quietly(self) -> Self {
         Self { is_quiet: true, ..self }
     }
 
@@ -87,16 +87,16 @@ impl<'a> Context<'a> {
         self.facts.now
     }
 
-    pub fn extent(self) -> Extent {
+    pub(crate) fn extent(self) -> Extent {
         self.facts.extent
     }
 
-    pub fn is_survey(self) -> bool {
+    pub(crate) fn is_survey(self) -> bool {
         self.extent() != Extent::Object
     }
 
     /// The namespace for a question that can cover all of them; empty in a survey of the cluster.
-    pub fn bulk_namespace(self) -> &'a str {
+    pub(crate) fn bulk_namespace(self) -> &'a str {
         if self.extent() == Extent::Cluster { "" } else { self.namespace }
     }
 
@@ -117,7 +117,7 @@ impl<'a> Context<'a> {
     }
 
     /// `None` if the answer is not there yet.
-    pub fn try_ask<Q: Question>(self, question: Q) -> Option<Result<&'a Q::Answer, &'a Status>> {
+    pub(crate) fn try_ask<Q: Question>(self, question: Q) -> Option<Result<&'a Q::Answer, &'a Status>> {
         let answer = self.facts.answer(&question);
         if answer.is_none() {
             // After the first open question the judge is guessing, and may ask for what it will not need. Questions
@@ -166,7 +166,7 @@ impl<'a> Context<'a> {
     }
 
     /// The other namespaces that have an object of this name.
-    pub fn namespaces_with(self, kind: Resource, name: &str) -> Vec<&'a str> {
+    pub(crate) fn namespaces_with(self, kind: Resource, name: &str) -> Vec<&'a str> {
         let known = self.facts.answer(&List::new(kind, "")).map(Result::as_ref);
         let named = || self.try_ask(List { name: Some(name.to_owned()), ..List::new(kind, "") });
         let Some(Ok(listed)) = known.or_else(named) else { return Vec::new() };
@@ -207,7 +207,7 @@ impl<'a> Context<'a> {
     }
 
     /// The Pods that have all labels of a plain selector, such as a Service's.
-    pub fn selected_by(self, selector: &Labels) -> Option<Vec<&'a Pod>> {
+    pub(crate) fn selected_by(self, selector: &Labels) -> Option<Vec<&'a Pod>> {
         let objects = self.objects(Resource::Pod)?;
         let candidates = selector.iter().map(|(key, value)| objects.find(&Key::Label(key.clone(), value.clone())));
         let mut pods: Vec<&Pod> = typed(candidates.min_by_key(ExactSizeIterator::len).into_iter().flatten());

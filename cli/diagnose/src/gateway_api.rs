@@ -77,7 +77,7 @@ impl Ref {
         self.group.as_deref().is_none_or(|own| own == group) && self.kind.as_deref().is_none_or(|own| own == kind)
     }
 
-    pub fn namespace_or<'a>(&'a self, home: &'a str) -> &'a str {
+    pub(crate) fn namespace_or<'a>(&'a self, home: &'a str) -> &'a str {
         self.namespace.as_deref().unwrap_or(home)
     }
 }

@@ -15,7 +15,7 @@ use trellis_flag_rules::{Invocation, Rule};
 use crate::error::CliError;
 
 /// Returns a warning for each flag that has no effect. `matches` were parsed from `words`.
-pub fn check(program: &Command, words: &[OsString], matches: &ArgMatches) -> Result<Vec<String>, CliError> {
+pub(crate) fn check(program: &Command, words: &[OsString], matches: &ArgMatches) -> Result<Vec<String>, CliError> {
     let overridden = repeated::check(program, words)?;
     let unused = trellis_flag_rules::check(&rules(), program, matches);
     Ok([overridden, unused.map_err(|refusal| CliError::Usage(refusal.to_string()))?].concat())

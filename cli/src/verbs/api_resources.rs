@@ -9,14 +9,14 @@ use crate::kinds::{Kind, builtin};
 use crate::output::{self, table::Table};
 use crate::session::Session;
 
-pub const EXAMPLES: &str = "Examples:
+pub(crate) const EXAMPLES: &str = "Examples:
   trellis api-resources
   trellis api-resources --namespaced=false -o name
   trellis api-resources --api-group=apps";
 
 /// Arguments of `api-resources`.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// List only namespaced (true) or only cluster-scoped (false) resources
     #[arg(long, num_args = 0..=1, default_missing_value = "true")]
     namespaced: Option<bool>,
@@ -35,7 +35,7 @@ pub struct Args {
 }
 
 /// Prints the kinds.
-pub async fn run(session: Session, args: &Args) -> Result<(), CliError> {
+pub(crate) async fn run(session: Session, args: &Args) -> Result<(), CliError> {
     let served = match session.kinds().await {
         Err(e) if e.is_unreachable() => {
             eprintln!("Warning: the control plane is unreachable; listing the resource types that this client knows");
@@ -66,7 +66,7 @@ pub async fn run(session: Session, args: &Args) -> Result<(), CliError> {
 }
 
 /// Prints the group versions. It asks the REST API, because discovery over gRPC has only the stored kinds.
-pub async fn versions(session: Session) -> Result<(), CliError> {
+pub(crate) async fn versions(session: Session) -> Result<(), CliError> {
     const MAX_REPLY_BYTES: usize = 16 << 20;
     let get = |mut channel: trellis_proto::client::Chan| async move {
         let request = hyper::Request::get("/apis").body(Body::empty()).map_err(|e| Status::from_error(e.into()))?;

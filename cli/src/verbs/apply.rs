@@ -13,7 +13,7 @@ use crate::manifest::{self, Manifest, Source};
 use crate::selector::{Selector, SelectorFlag};
 use crate::session::{Operation, Session, Write};
 
-pub const EXAMPLES: &str = "Examples:
+pub(crate) const EXAMPLES: &str = "Examples:
   trellis apply -f web.yaml
   trellis apply -f manifests/ -R       # every manifest in a directory tree
   trellis apply -k overlays/staging    # a kustomization
@@ -24,7 +24,7 @@ pub const EXAMPLES: &str = "Examples:
 /// Arguments of `apply`.
 #[derive(clap::Args, Debug)]
 #[command(group(clap::ArgGroup::new("scope").args(["selector", "all"])))]
-pub struct Args {
+pub(crate) struct Args {
     #[command(flatten)]
     source: Source,
     #[command(flatten)]
@@ -60,7 +60,7 @@ impl Args {
 }
 
 /// Applies every manifest.
-pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
+pub(crate) async fn run(session: Session, args: Args) -> Result<(), CliError> {
     let mut loaded = manifest::load("apply", &args.source, &session, args.options.validate).await?;
     let blank = || CliError::Usage("the selector is empty; use --all to prune whatever the labels are".into());
     let selector = args.selector.as_ref().map(|flag| flag.get().ok_or_else(blank)).transpose()?;

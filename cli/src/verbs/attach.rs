@@ -11,13 +11,13 @@ use crate::kinds::Kind;
 use crate::session::Session;
 use crate::target;
 
-pub const EXAMPLES: &str = "Examples:
+pub(crate) const EXAMPLES: &str = "Examples:
   trellis attach web-1                 # show its output from now on
   trellis attach -it shell -c shell    # needs stdin: true and tty: true in the container";
 
 /// Arguments of `attach`.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// POD or TYPE/NAME
     #[arg(value_name = "POD|TYPE/NAME")]
     target: String,
@@ -36,7 +36,7 @@ pub struct Args {
 }
 
 /// Attaches until the container exits.
-pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
+pub(crate) async fn run(session: Session, args: Args) -> Result<(), CliError> {
     let (kind, name) = target::one(&session, &args.target, Kind::POD).await?;
     let pod = pod_of(&session, kind, &name).await?;
     let container = container::meant(&pod, args.container.as_deref())?;
@@ -48,7 +48,7 @@ pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
 }
 
 /// The first message of an attach. It uses a terminal only if both the container and this program have one.
-pub fn start(pod: &Pod, container: String, stdin: bool, tty: bool) -> ExecStart {
+pub(crate) fn start(pod: &Pod, container: String, stdin: bool, tty: bool) -> ExecStart {
     let has_tty = container::all(pod).any(|one| one.name == container && one.tty == Some(true));
     if tty && !has_tty {
         eprintln!("Unable to use a TTY - container {container} did not allocate one");

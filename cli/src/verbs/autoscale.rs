@@ -10,13 +10,13 @@ use crate::kinds::Kind;
 use crate::manifest::{Loaded, Source};
 use crate::session::{Session, identity};
 
-pub const EXAMPLES: &str = "Examples:
+pub(crate) const EXAMPLES: &str = "Examples:
   trellis autoscale deployment web --min=2 --max=10     # at 80% of the CPU requests
   trellis autoscale deploy/web --max=5 --cpu=500m --memory=70%";
 
 /// Arguments of `autoscale`.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// TYPE NAME… or TYPE/NAME…
     #[arg(value_name = "RESOURCE")]
     resources: Vec<String>,
@@ -69,7 +69,7 @@ fn memory_target(text: &str) -> Result<Value, String> {
 }
 
 /// Creates an autoscaler for each resource.
-pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
+pub(crate) async fn run(session: Session, args: Args) -> Result<(), CliError> {
     if args.max < args.min {
         return Err(CliError::Usage(format!("--max={} is less than --min={}", args.max, args.min)));
     }

@@ -14,7 +14,7 @@ use crate::manifest::read_stdin;
 use crate::output;
 use crate::session::{Query, Session};
 
-pub const EXAMPLES: &str = "Examples:
+pub(crate) const EXAMPLES: &str = "Examples:
   trellis check -f homelab/                  # with its subfolders, kustomizations and charts
   trellis check -f homelab/ --fetch-charts --fail-on not-checked
   trellis check -f chart/ --values production.yaml
@@ -25,7 +25,7 @@ Exits with 0 if everything that was checked runs unchanged, and with 1 otherwise
 
 /// Arguments of `check`.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// File, folder with its subfolders, or - for stdin (repeatable, or comma-separated)
     #[arg(short, long = "filename", value_name = "FILE", value_delimiter = ',', required_unless_present = "kustomize")]
     filename: Vec<PathBuf>,
@@ -74,7 +74,7 @@ enum FailOn {
 }
 
 /// Prints the report. Nothing is written to the cluster.
-pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
+pub(crate) async fn run(global: &Global, args: Args) -> Result<(), CliError> {
     if args.pod_cidr.overlaps(args.service_cidr) {
         return Err(CliError::Usage(format!(
             "--pod-cidr {} overlaps --service-cidr {}",

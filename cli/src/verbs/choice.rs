@@ -9,7 +9,7 @@ use crate::target::{self, Target};
 
 /// What chooses objects beside the resources that are named.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Choice<'a> {
+pub(crate) struct Choice<'a> {
     /// -l.
     pub labels: Option<&'a SelectorFlag>,
     /// --field-selector.
@@ -22,12 +22,12 @@ pub struct Choice<'a> {
 
 impl Choice<'_> {
     /// Whether a selector narrows the choice. A blank one does not.
-    pub fn selects(&self) -> bool {
+    pub(crate) fn selects(&self) -> bool {
         [self.labels, self.fields].into_iter().flatten().any(|flag| flag.get().is_some())
     }
 
     /// Refuses a blank selector if it is all that would limit these targets.
-    pub fn refuse_blank_selector(&self, targets: &[Target]) -> Result<(), CliError> {
+    pub(crate) fn refuse_blank_selector(&self, targets: &[Target]) -> Result<(), CliError> {
         if self.all || self.selects() || targets.iter().all(|t| t.name.is_some()) {
             return Ok(());
         }
@@ -37,7 +37,7 @@ impl Choice<'_> {
     }
 
     /// Reads the resources of a verb that takes them.
-    pub async fn targets(&self, session: &Session, resources: &[String]) -> Result<Vec<Target>, CliError> {
+    pub(crate) async fn targets(&self, session: &Session, resources: &[String]) -> Result<Vec<Target>, CliError> {
         let refused = |why: &str| Err(CliError::Usage(why.to_owned()));
         let selected = self.selects();
         if self.all && selected {
@@ -57,7 +57,7 @@ impl Choice<'_> {
     }
 
     /// Reads the resources, or the manifests that name them; and why some of the manifests name nothing.
-    pub async fn targets_or_manifests(
+    pub(crate) async fn targets_or_manifests(
         &self,
         verb: &str,
         resources: &[String],
@@ -77,7 +77,7 @@ impl Choice<'_> {
     }
 
     /// For a verb that is given manifests: they name their objects, and nothing else may.
-    pub fn of_manifests(&self, resources: &[String]) -> Result<(), CliError> {
+    pub(crate) fn of_manifests(&self, resources: &[String]) -> Result<(), CliError> {
         let too_much = match resources {
             [] if !self.all && !self.selects() => return Ok(()),
             [] => "a selector or --all",
@@ -90,7 +90,7 @@ impl Choice<'_> {
 }
 
 /// The targets of a verb that needs each object's name, and why some of the manifests name nothing.
-pub async fn named_targets(
+pub(crate) async fn named_targets(
     verb: &str,
     resources: &[String],
     source: &Source,

@@ -7,11 +7,11 @@ use crate::kinds::Kind;
 use crate::output;
 use crate::session::Session;
 
-pub const EXAMPLES: &str = "Examples:
+pub(crate) const EXAMPLES: &str = "Examples:
   trellis cluster-info";
 
 /// Prints the addresses, after checking that the control plane answers.
-pub async fn run(session: Session) -> Result<(), CliError> {
+pub(crate) async fn run(session: Session) -> Result<(), CliError> {
     let conn = session.conn()?;
     conn.call(|c| async move { ClusterClient::new(c).status(StatusRequest {}).await }).await?;
     output::print(&format!("Trellis control plane is running at {}\n", conn.endpoints().join(", ")))?;

@@ -4,26 +4,26 @@ mod names;
 
 use clap_complete::Shell;
 
-pub use self::names::values;
+pub(crate) use self::names::values;
 use crate::error::CliError;
 use crate::kinds::builtin;
 use crate::output;
 
-pub const EXAMPLES: &str = "Examples:
+pub(crate) const EXAMPLES: &str = "Examples:
   source <(trellis completion bash)
   trellis completion zsh > ~/.zfunc/_trellis
   trellis completion fish > ~/.config/fish/completions/trellis.fish";
 
 /// Arguments of `completion`.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// The shell; bash, zsh and fish also complete kinds and names
     #[arg(value_enum)]
     shell: Shell,
 }
 
 /// Prints the script for `program`.
-pub fn run(args: &Args, mut program: clap::Command) -> Result<(), CliError> {
+pub(crate) fn run(args: &Args, mut program: clap::Command) -> Result<(), CliError> {
     let shell = match args.shell {
         Shell::Bash => trellis_completion::Shell::Bash,
         Shell::Zsh => trellis_completion::Shell::Zsh,
@@ -38,7 +38,7 @@ pub fn run(args: &Args, mut program: clap::Command) -> Result<(), CliError> {
 }
 
 /// The command line that a user probably means by a word that is no command.
-pub fn suggestion(word: &str) -> Option<String> {
+pub(crate) fn suggestion(word: &str) -> Option<String> {
     match word {
         "ls" | "list" | "ps" | "show" => Some("trellis get".to_owned()),
         "rm" | "remove" => Some("trellis delete".to_owned()),

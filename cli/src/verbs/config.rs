@@ -9,7 +9,7 @@ use crate::kubeconfig::merge::{self, Merges};
 use crate::output::{self, Format, table};
 use crate::{kubeconfig, login, yaml};
 
-pub const EXAMPLES: &str = "Examples:
+pub(crate) const EXAMPLES: &str = "Examples:
   trellis config get-contexts
   trellis config current-context
   trellis config use-context lab-x
@@ -20,7 +20,7 @@ pub const EXAMPLES: &str = "Examples:
   trellis config kubeconfig >kubeconfig.yaml";
 
 #[derive(clap::Subcommand, Debug)]
-pub enum Action {
+pub(crate) enum Action {
     /// List the contexts
     GetContexts {
         /// Output format
@@ -88,7 +88,7 @@ async fn default_server(global: &Global, endpoints: &[String]) -> Result<String,
 }
 
 /// Does what was asked.
-pub async fn run(global: &Global, action: Action) -> Result<(), CliError> {
+pub(crate) async fn run(global: &Global, action: Action) -> Result<(), CliError> {
     let path = global.config.clone().unwrap_or_else(Contexts::default_path);
     match action {
         Action::GetContexts { output } => output::print(&listed(&Contexts::load(&path)?, output)),

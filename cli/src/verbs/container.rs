@@ -10,12 +10,12 @@ use crate::error::CliError;
 const DEFAULT_CONTAINER: &str = "kubectl.kubernetes.io/default-container";
 
 /// The init, regular and ephemeral containers.
-pub fn all(pod: &Pod) -> impl Iterator<Item = Container> {
+pub(crate) fn all(pod: &Pod) -> impl Iterator<Item = Container> {
     containers(pod.spec()).cloned().chain(ephemeral::containers(pod.spec()))
 }
 
 /// The status of a container of any type.
-pub fn status<'a>(pod: &'a Pod, name: &str) -> Option<&'a ContainerStatus> {
+pub(crate) fn status<'a>(pod: &'a Pod, name: &str) -> Option<&'a ContainerStatus> {
     let all = pod.status();
     let lists = [&all.init_container_statuses, &all.container_statuses, &all.ephemeral_container_statuses];
     lists.into_iter().flat_map(items).find(|status| status.name == name)
@@ -23,7 +23,7 @@ pub fn status<'a>(pod: &'a Pod, name: &str) -> Option<&'a ContainerStatus> {
 
 /// The container asked for, be it an init container or a sidecar; else the annotation's; else the first, and a
 /// line on stderr when it is one of several.
-pub fn meant(pod: &Pod, asked: Option<&str>) -> Result<String, CliError> {
+pub(crate) fn meant(pod: &Pod, asked: Option<&str>) -> Result<String, CliError> {
     let own: Vec<&str> = pod.spec().containers.iter().map(|container| container.name.as_str()).collect();
     let (name, all) = (pod.name(), Vec::from_iter(all(pod).map(|container| container.name)));
     let known = |c: &str| all.iter().any(|n| n == c);

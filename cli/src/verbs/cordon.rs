@@ -10,15 +10,15 @@ use crate::selector::SelectorFlag;
 use crate::session::{PatchType, Session, WriteOptions, identity};
 use crate::target::Target;
 
-pub const EXAMPLES: &str = "Examples:
+pub(crate) const EXAMPLES: &str = "Examples:
   trellis cordon n1
   trellis cordon -l zone=a";
-pub const UNCORDON_EXAMPLES: &str = "Examples:
+pub(crate) const UNCORDON_EXAMPLES: &str = "Examples:
   trellis uncordon n1 n2";
 
 /// Arguments of `cordon` and `uncordon`.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// Node names
     #[arg(value_name = "NODE")]
     nodes: Vec<String>,
@@ -31,7 +31,7 @@ pub struct Args {
 }
 
 /// Nodes by name or label; one of the two must be given.
-pub fn targets(nodes: &[String], selector: Option<&SelectorFlag>) -> Result<Vec<Target>, CliError> {
+pub(crate) fn targets(nodes: &[String], selector: Option<&SelectorFlag>) -> Result<Vec<Target>, CliError> {
     let strip = |n: &String| n.split_once('/').map_or(n.clone(), |(_, n)| n.to_owned());
     if nodes.is_empty() {
         selector.map(|flag| flag.required("-l")).transpose()?;
@@ -45,7 +45,7 @@ pub fn targets(nodes: &[String], selector: Option<&SelectorFlag>) -> Result<Vec<
 }
 
 /// Cordons or uncordons.
-pub async fn run(session: Session, args: Args, on: bool) -> Result<(), CliError> {
+pub(crate) async fn run(session: Session, args: Args, on: bool) -> Result<(), CliError> {
     let mut failures = Failures::new();
     let targets = targets(&args.nodes, args.selector.as_ref())?;
     // As kubectl: here, and for a drain, a name that means nothing stops everything.
@@ -56,7 +56,7 @@ pub async fn run(session: Session, args: Args, on: bool) -> Result<(), CliError>
 }
 
 /// Sets spec.unschedulable of a node, and says so.
-pub async fn set(session: &Session, node: &Value, on: bool, dry_run: DryRun) -> Result<(), CliError> {
+pub(crate) async fn set(session: &Session, node: &Value, on: bool, dry_run: DryRun) -> Result<(), CliError> {
     let name = identity(node).1;
     let word = if on { "cordoned" } else { "uncordoned" };
     if (node["spec"]["unschedulable"] == true) == on {

@@ -17,7 +17,7 @@ use crate::kinds::Kind;
 use crate::session::Session;
 use crate::{output, platform};
 
-pub const EXAMPLES: &str = "Examples:
+pub(crate) const EXAMPLES: &str = "Examples:
   trellis cp page.html web-1:/srv/                 # into an existing directory
   trellis cp site/. web-1:/srv                     # the contents of a directory
   trellis cp web-1:/var/log/app ./logs             # ./logs gets the contents of app
@@ -25,7 +25,7 @@ pub const EXAMPLES: &str = "Examples:
 
 /// Arguments of `cp`.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// Source: a local path, or [NAMESPACE/]POD:PATH
     #[arg(value_name = "FROM")]
     from: String,
@@ -60,7 +60,7 @@ fn place(text: &str) -> Option<Place<'_>> {
 }
 
 /// Copies one way or the other.
-pub async fn run(mut session: Session, args: Args) -> Result<(), CliError> {
+pub(crate) async fn run(mut session: Session, args: Args) -> Result<(), CliError> {
     let (from, to) = (place(&args.from), place(&args.to));
     let there = match (&from, &to) {
         (Some(place), None) | (None, Some(place)) => place,

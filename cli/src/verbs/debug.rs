@@ -13,14 +13,14 @@ use crate::kinds::Kind;
 use crate::session::{self, Session, Write, identity};
 use crate::{duration, target};
 
-pub const EXAMPLES: &str = "Examples:
+pub(crate) const EXAMPLES: &str = "Examples:
   trellis debug web-1 -it --image=busybox:1.37                # a shell in the Pod's network
   trellis debug web-1 -it --image=busybox:1.37 --target=web   # that also sees the processes of web
   trellis debug web-1 -it --copy-to=web-debug -c web -- sh    # a copy that runs a shell in place of web";
 
 /// Arguments of `debug`.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// POD or TYPE/NAME
     #[arg(value_name = "POD|TYPE/NAME")]
     pod: String,
@@ -99,7 +99,7 @@ impl Profile {
 }
 
 /// Starts the debugging container, and attaches to it if asked to.
-pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
+pub(crate) async fn run(session: Session, args: Args) -> Result<(), CliError> {
     let (kind, name) = target::one(&session, &args.pod, Kind::POD).await?;
     let pod = pod_of(&session, kind, &name).await?;
     let generated = || trellis_model::names::generated_name("debugger-", RandomState::new().hash_one(0));

@@ -16,7 +16,7 @@ use crate::output;
 use crate::selector::{SelectorFlag, query_text};
 use crate::session::{Deletion, Query, Session, identity};
 
-pub const EXAMPLES: &str = "Examples:
+pub(crate) const EXAMPLES: &str = "Examples:
   trellis delete pod web-1
   trellis delete deploy/web
   trellis delete -f web.yaml --ignore-not-found
@@ -25,7 +25,7 @@ pub const EXAMPLES: &str = "Examples:
 
 /// Arguments of `delete`.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// TYPE NAME… or TYPE/NAME…
     #[arg(value_name = "RESOURCE")]
     resources: Vec<String>,
@@ -99,7 +99,7 @@ impl Args {
 }
 
 /// Deletes, and waits until they are gone.
-pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
+pub(crate) async fn run(session: Session, args: Args) -> Result<(), CliError> {
     let how = deletion(&args)?;
     let (victims, unusable) = victims(&session, &args).await?;
     session.conn()?;

@@ -15,7 +15,7 @@ use crate::output::{self, Format};
 use crate::platform;
 use crate::session::{self, Session, Write, identity};
 
-pub const EXAMPLES: &str = "Examples:
+pub(crate) const EXAMPLES: &str = "Examples:
   trellis diff -f web.yaml                       # exits with 1 if there are differences
   KUBECTL_EXTERNAL_DIFF='colordiff -u' trellis diff -f manifests/ -R";
 
@@ -26,13 +26,13 @@ const FAILED: u8 = 2;
 
 /// Arguments of `diff`.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     #[command(flatten)]
     source: Source,
 }
 
 /// Shows the difference of each object; goes on after an error, unless nobody answers.
-pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
+pub(crate) async fn run(session: Session, args: Args) -> Result<(), CliError> {
     compared(session, args).await.map_err(|e| match e {
         CliError::Local(why) => {
             eprintln!("error: {why}");

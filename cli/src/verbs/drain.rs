@@ -19,7 +19,7 @@ use crate::output;
 use crate::selector::{SelectorFlag, query_text};
 use crate::session::{Deletion, Query, Session, identity};
 
-pub const EXAMPLES: &str = "Examples:
+pub(crate) const EXAMPLES: &str = "Examples:
   trellis drain n1
   trellis drain n1 --move-volumes
   trellis drain n1 --delete-emptydir-data --force --timeout=60s";
@@ -29,7 +29,7 @@ const RETRY_PERIOD: Duration = Duration::from_secs(1);
 
 /// Arguments of `drain`.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// Node names
     #[arg(value_name = "NODE")]
     nodes: Vec<String>,
@@ -90,7 +90,7 @@ fn warning(pods: &[Pod]) -> Option<String> {
 }
 
 /// Drains each node.
-pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
+pub(crate) async fn run(session: Session, args: Args) -> Result<(), CliError> {
     args.pod_selector.as_ref().map(|flag| flag.required("--pod-selector")).transpose()?;
     let targets = cordon::targets(&args.nodes, args.selector.as_ref())?;
     let nodes = select_all(&session, &targets, args.selector.as_ref()).await?;

@@ -19,7 +19,7 @@ use crate::output::{self, Format};
 use crate::session::{PatchType, Session, WriteOptions, identity};
 use crate::{platform, yaml};
 
-pub const EXAMPLES: &str = "Examples:
+pub(crate) const EXAMPLES: &str = "Examples:
   trellis edit deploy/web
   EDITOR='code --wait' trellis edit configmap settings";
 
@@ -30,7 +30,7 @@ const REFUSED: u8 = 1;
 
 /// Arguments of `edit`.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// TYPE NAME… or TYPE/NAME…, opened in $KUBE_EDITOR, $EDITOR or vi
     #[arg(value_name = "RESOURCE")]
     resources: Vec<String>,
@@ -45,7 +45,7 @@ pub struct Args {
 }
 
 /// Opens one object after the other.
-pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
+pub(crate) async fn run(session: Session, args: Args) -> Result<(), CliError> {
     let (targets, unusable) = named_targets("edit", &args.resources, &args.source, &session).await?;
     let mut failures = Failures::of(&unusable);
     for (kind, object) in select(&session, &targets, None, &mut failures).await? {

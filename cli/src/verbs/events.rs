@@ -9,14 +9,14 @@ use crate::output::{self, Format, columns, table::Table};
 use crate::session::{Change, Query, Row, Session, identity};
 use crate::target;
 
-pub const EXAMPLES: &str = "Examples:
+pub(crate) const EXAMPLES: &str = "Examples:
   trellis events
   trellis events --for pod/web-1
   trellis events -A --types=Warning -w";
 
 /// Arguments of `events`.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// Only events about TYPE/NAME
     #[arg(long = "for", value_name = "TYPE/NAME")]
     about: Option<String>,
@@ -38,7 +38,7 @@ pub struct Args {
 }
 
 /// Lists events, then follows them.
-pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
+pub(crate) async fn run(session: Session, args: Args) -> Result<(), CliError> {
     let mut query = Query { namespace: session.namespace_for(Kind::EVENT, args.all_namespaces), ..Default::default() };
     if let Some(about) = &args.about {
         let (kind, name) = target::one(&session, about, Kind::POD).await?;

@@ -16,7 +16,7 @@ use crate::platform::terminal::{self, RawMode};
 use crate::session::Session;
 use crate::target;
 
-pub const EXAMPLES: &str = "Examples:
+pub(crate) const EXAMPLES: &str = "Examples:
   trellis exec web-1 -- cat /etc/hosts
   trellis exec -it deploy/web -- sh
   tar c src | trellis exec -i web-1 -c app -- tar x -C /srv";
@@ -28,7 +28,7 @@ const CHUNK_BYTES: usize = 32 * 1024;
 
 /// Arguments of `exec`.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// POD or TYPE/NAME
     #[arg(value_name = "POD|TYPE/NAME")]
     target: String,
@@ -47,7 +47,7 @@ pub struct Args {
 }
 
 /// Whether the command gets a terminal. Not without stdin: nobody would read ours, whose Ctrl-C is mere input then.
-pub fn gets_terminal((stdin, tty): (bool, bool), stdin_is_terminal: bool) -> bool {
+pub(crate) fn gets_terminal((stdin, tty): (bool, bool), stdin_is_terminal: bool) -> bool {
     let wanted = tty && stdin;
     if wanted && terminal::is_emulated() {
         eprintln!("Unable to use a TTY - {}", terminal::USE_A_CONSOLE);
@@ -60,7 +60,7 @@ pub fn gets_terminal((stdin, tty): (bool, bool), stdin_is_terminal: bool) -> boo
 }
 
 /// Runs the command.
-pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
+pub(crate) async fn run(session: Session, args: Args) -> Result<(), CliError> {
     let (kind, name) = target::one(&session, &args.target, Kind::POD).await?;
     let pod = pod_of(&session, kind, &name).await?;
     let container = container::meant(&pod, args.container.as_deref())?;
@@ -81,12 +81,12 @@ async fn in_container(
 }
 
 /// The first message of a stream to this Pod.
-pub fn start_in(pod: &Pod) -> ExecStart {
+pub(crate) fn start_in(pod: &Pod) -> ExecStart {
     ExecStart { namespace: pod.namespace().to_owned(), pod: pod.name().to_owned(), ..ExecStart::default() }
 }
 
 /// Makes a remote exit code this program's.
-pub fn exit_with(code: i32) -> Result<(), CliError> {
+pub(crate) fn exit_with(code: i32) -> Result<(), CliError> {
     match u8::try_from(code) {
         Ok(0) => Ok(()),
         Ok(c) => Err(CliError::Exit(c)),
@@ -95,7 +95,7 @@ pub fn exit_with(code: i32) -> Result<(), CliError> {
 }
 
 /// Connects this program's stdin, stdout and terminal to a remote process, and returns its exit code.
-pub async fn interact(session: &Session, mut start: ExecStart) -> Result<i32, CliError> {
+pub(crate) async fn interact(session: &Session, mut start: ExecStart) -> Result<i32, CliError> {
     let tty = start.tty;
     start.size = if tty { terminal::size() } else { None };
     let mut print = output::write;
@@ -113,10 +113,10 @@ pub async fn interact(session: &Session, mut start: ExecStart) -> Result<i32, Cl
 }
 
 /// What a command reads.
-pub type Input = Box<dyn Read + Send>;
+pub(crate) type Input = Box<dyn Read + Send>;
 
 /// Runs `start.command`, or attaches if it is empty, and returns the exit code. Remote stderr goes to ours.
-pub async fn converse(
+pub(crate) async fn converse(
     session: &Session,
     start: ExecStart,
     input: Option<Input>,

@@ -9,7 +9,7 @@ use crate::kinds::{Kind, Kinds};
 use crate::output;
 use crate::session::Session;
 
-pub const EXAMPLES: &str = "Examples:
+pub(crate) const EXAMPLES: &str = "Examples:
   trellis explain pods
   trellis explain deploy.spec.strategy
   trellis explain pod.spec.containers.livenessProbe --recursive";
@@ -19,7 +19,7 @@ const WIDTH: usize = 80;
 
 /// Arguments of `explain`.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// A resource type, optionally followed by a field path
     #[arg(value_name = "TYPE[.FIELD…]")]
     path: String,
@@ -32,7 +32,7 @@ pub struct Args {
 }
 
 /// Prints the documentation.
-pub async fn run(session: Session, args: &Args) -> Result<(), CliError> {
+pub(crate) async fn run(session: Session, args: &Args) -> Result<(), CliError> {
     let (kind, fields) = split(session.kinds().await?, &args.path)?;
     let api_version = args.api_version.clone().unwrap_or_else(|| kind.api_version());
     let (group, version) = api_version.split_once('/').unwrap_or(("", &api_version));

@@ -10,7 +10,7 @@ use crate::manifest::{Loaded, Source};
 use crate::output;
 use crate::session::{Session, identity};
 
-pub const EXAMPLES: &str = "Examples:
+pub(crate) const EXAMPLES: &str = "Examples:
   trellis expose deployment web --port=80 --target-port=8080
   trellis expose deploy/web --type=NodePort        # every port that its containers declare
   trellis expose service/web --name=web-tls --port=443 --target-port=8443";
@@ -18,7 +18,7 @@ pub const EXAMPLES: &str = "Examples:
 /// The values of `spec.type`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 #[value(rename_all = "lower")]
-pub enum ServiceType {
+pub(crate) enum ServiceType {
     ClusterIp,
     NodePort,
     LoadBalancer,
@@ -38,7 +38,7 @@ impl ServiceType {
 
 /// Arguments of `expose`.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// TYPE NAME… or TYPE/NAME…
     #[arg(value_name = "RESOURCE")]
     resources: Vec<String>,
@@ -82,7 +82,7 @@ pub struct Args {
 }
 
 /// Creates a Service for each resource.
-pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
+pub(crate) async fn run(session: Session, args: Args) -> Result<(), CliError> {
     let (targets, unusable) =
         Choice::default().targets_or_manifests("expose", &args.resources, &args.source, &session).await?;
     if let Some(t) = targets.iter().find(|t| t.kind != Kind::SERVICE && t.kind.pod_spec_pointer().is_none()) {
@@ -105,12 +105,12 @@ pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
 }
 
 /// A target port: a number if it is one, otherwise a name.
-pub fn port_or_name(text: &str) -> Value {
+pub(crate) fn port_or_name(text: &str) -> Value {
     text.parse::<u32>().map_or_else(|_| json!(text), Value::from)
 }
 
 /// Parses `a=b,c=d`, the value of `flag`.
-pub fn label_map(flag: &str, text: &str) -> Result<Value, String> {
+pub(crate) fn label_map(flag: &str, text: &str) -> Result<Value, String> {
     let pair = |pair: &str| match pair.split_once('=') {
         Some((key, value)) if !key.is_empty() => Ok((key.trim().to_owned(), json!(value.trim()))),
         _ => Err(format!("{flag}={pair}: expected KEY=VALUE")),

@@ -17,7 +17,7 @@ use crate::selector::{SelectorFlag, query_text};
 use crate::session::{Change, Query, Row, Session, identity};
 use crate::target::Target;
 
-pub const EXAMPLES: &str = "Examples:
+pub(crate) const EXAMPLES: &str = "Examples:
   trellis get pods
   trellis get po -A -o wide            # all namespaces, with IP and node
   trellis get deploy,rs -l app=web
@@ -30,7 +30,7 @@ pub const EXAMPLES: &str = "Examples:
 
 /// Arguments of `get`.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// TYPE[,TYPE] [NAME…] or TYPE/NAME…
     #[arg(value_name = "RESOURCE")]
     resources: Vec<String>,
@@ -123,7 +123,7 @@ fn sort<T>(args: &Args, found: &mut [T], object: fn(&T) -> &Value) -> Result<(),
 }
 
 /// Lists, prints or watches.
-pub async fn run(mut session: Session, args: Args) -> Result<(), CliError> {
+pub(crate) async fn run(mut session: Session, args: Args) -> Result<(), CliError> {
     if args.stale {
         session.consistency = Consistency::Stale;
     }

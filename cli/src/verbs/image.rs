@@ -27,7 +27,7 @@ use crate::output::{self, Format, table};
 use crate::session::{Query, Session, identity};
 use crate::yaml;
 
-pub const EXAMPLES: &str = "Examples:
+pub(crate) const EXAMPLES: &str = "Examples:
   trellis image import app.tar db.tar
   docker save app:1 | trellis image import - --node n1
   trellis image list --by-image
@@ -46,7 +46,7 @@ const TRIES: usize = 3;
 const TAR_BLOCK: usize = 512;
 
 #[derive(clap::Subcommand, Debug)]
-pub enum Action {
+pub(crate) enum Action {
     /// Import OCI or Docker archives (tar; plain, gzip or zstd) to nodes
     Import {
         /// Archive files, or - for stdin
@@ -88,7 +88,7 @@ pub enum Action {
 }
 
 /// Imports, removes, lists or prunes.
-pub async fn run(session: Session, action: Action) -> Result<(), CliError> {
+pub(crate) async fn run(session: Session, action: Action) -> Result<(), CliError> {
     match action {
         Action::Import { file, node, all_nodes } => {
             let all_nodes = all_nodes || node.is_empty();

@@ -11,17 +11,17 @@ use crate::selector::SelectorFlag;
 use crate::session::{PatchType, Session, WriteOptions, identity};
 use crate::target;
 
-pub const EXAMPLES: &str = "Examples:
+pub(crate) const EXAMPLES: &str = "Examples:
   trellis label pod web-1 tier=front
   trellis label pods --all canary-            # remove the label from every Pod
   trellis label node n1 zone=b --overwrite";
-pub const ANNOTATE_EXAMPLES: &str = "Examples:
+pub(crate) const ANNOTATE_EXAMPLES: &str = "Examples:
   trellis annotate deploy/web owner=team-a
   trellis annotate deploy/web owner-";
 
 /// Which map of the metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Field {
+pub(crate) enum Field {
     /// metadata.labels
     Labels,
     /// metadata.annotations
@@ -30,7 +30,7 @@ pub enum Field {
 
 /// Arguments of `label` and `annotate`.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// TYPE NAME… or TYPE/NAME…, then KEY=VALUE to set, KEY- to remove
     #[arg(value_name = "RESOURCE|CHANGE")]
     args: Vec<String>,
@@ -71,7 +71,7 @@ fn changes(words: &[String]) -> Result<Map<String, Value>, CliError> {
 }
 
 /// Changes the map of each object.
-pub async fn run(session: Session, args: Args, field: Field) -> Result<(), CliError> {
+pub(crate) async fn run(session: Session, args: Args, field: Field) -> Result<(), CliError> {
     let (verb, name, one, done) = match field {
         Field::Labels => ("label", "labels", "label", "labeled"),
         Field::Annotations => ("annotate", "annotations", "annotation", "annotated"),

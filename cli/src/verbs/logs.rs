@@ -18,7 +18,7 @@ use crate::selector::SelectorFlag;
 use crate::session::{Query, Session};
 use crate::target;
 
-pub const EXAMPLES: &str = "Examples:
+pub(crate) const EXAMPLES: &str = "Examples:
   trellis logs web-1
   trellis logs -f deploy/web --tail=20
   trellis logs deploy/web --all-pods
@@ -35,7 +35,7 @@ const RESUME_PAUSE: Duration = Duration::from_millis(200);
 
 /// Arguments of `logs`.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// POD or TYPE/NAME
     #[arg(value_name = "POD|TYPE/NAME", required_unless_present = "selector")]
     target: Option<String>,
@@ -75,7 +75,7 @@ pub struct Args {
 }
 
 /// Prints the logs of each container meant.
-pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
+pub(crate) async fn run(session: Session, args: Args) -> Result<(), CliError> {
     let pods = match (&args.target, args.selector.as_ref().and_then(SelectorFlag::get)) {
         (Some(t), _) => {
             let (kind, name) = target::one(&session, t, Kind::POD).await?;
@@ -161,7 +161,7 @@ fn request(pod: &Pod, container: &str, args: &Args) -> (LogsRequest, String) {
 }
 
 /// Prints a container's whole log, until the container exits if `follow` is set.
-pub async fn print(session: &Session, pod: &Pod, container: &str, follow: bool) -> Result<(), CliError> {
+pub(crate) async fn print(session: &Session, pod: &Pod, container: &str, follow: bool) -> Result<(), CliError> {
     let (namespace, pod, container) = (pod.namespace().to_owned(), pod.name().to_owned(), container.to_owned());
     copy(session, LogsRequest { namespace, pod, container, follow, ..Default::default() }, None, &Sink::Stdout).await
 }

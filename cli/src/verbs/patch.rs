@@ -12,14 +12,14 @@ use crate::output::Format;
 use crate::session::{PatchType, Session, WriteOptions, identity};
 use crate::yaml;
 
-pub const EXAMPLES: &str = r#"Examples:
+pub(crate) const EXAMPLES: &str = r#"Examples:
   trellis patch deploy/web -p '{"spec":{"replicas":3}}'
   trellis patch deploy web -p 'spec: {template: {spec: {containers: [{name: web, image: "nginx:1.29"}]}}}'
   trellis patch node n1 --type=json -p '[{"op":"remove","path":"/spec/taints"}]'"#;
 
 /// Arguments of `patch`.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// TYPE NAME… or TYPE/NAME…
     #[arg(value_name = "RESOURCE")]
     resources: Vec<String>,
@@ -46,7 +46,7 @@ pub struct Args {
 }
 
 /// Sends the patch for one object after the other.
-pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
+pub(crate) async fn run(session: Session, args: Args) -> Result<(), CliError> {
     let (targets, unusable) = named_targets("patch", &args.resources, &args.source, &session).await?;
     let text = match (&args.patch, &args.patch_file) {
         (Some(text), _) => text.clone(),

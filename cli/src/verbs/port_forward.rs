@@ -23,7 +23,7 @@ use crate::platform::{self, socket};
 use crate::session::{Query, Session};
 use crate::target;
 
-pub const EXAMPLES: &str = "Examples:
+pub(crate) const EXAMPLES: &str = "Examples:
   trellis port-forward pod/web-1 8080:80
   trellis port-forward deploy/web 8080:http
   trellis port-forward service/web 8080:80
@@ -41,7 +41,7 @@ const LOOK_AGAIN: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// Arguments of `port-forward`.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// POD or TYPE/NAME
     #[arg(value_name = "POD|TYPE/NAME")]
     target: String,
@@ -62,7 +62,7 @@ enum Listener {
 }
 
 /// Listens and forwards until it is interrupted.
-pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
+pub(crate) async fn run(session: Session, args: Args) -> Result<(), CliError> {
     let (kind, name) = target::one(&session, &args.target, Kind::POD).await?;
     check(&args)?;
     let pod = pod_of(&session, kind, &name).await?;

@@ -11,13 +11,13 @@ use crate::manifest::{self, Manifest, Source};
 use crate::session::{Deletion, Session, Write, default_manager, identity};
 use crate::{duration, output};
 
-pub const EXAMPLES: &str = "Examples:
+pub(crate) const EXAMPLES: &str = "Examples:
   trellis replace -f web.yaml
   trellis replace --force -f pod.yaml    # delete and recreate, to change immutable fields";
 
 /// Arguments of `replace`.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     #[command(flatten)]
     source: Source,
     #[command(flatten)]
@@ -34,7 +34,7 @@ pub struct Args {
 }
 
 /// Replaces every manifest.
-pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
+pub(crate) async fn run(session: Session, args: Args) -> Result<(), CliError> {
     if args.force && args.options.dry_run.is_on() {
         return Err(CliError::Usage("--dry-run cannot be used with --force".into()));
     }

@@ -19,7 +19,7 @@ use crate::manifest::Loaded;
 use crate::session::{self, Deletion, Session, identity};
 use crate::{duration, yaml};
 
-pub const EXAMPLES: &str = "Examples:
+pub(crate) const EXAMPLES: &str = "Examples:
   trellis run web --image=nginx:1.29 --port=80 --expose
   trellis run -it --rm shell --image=busybox:1.37 -- sh
   trellis run job --image=busybox:1.37 --restart=Never -- echo done
@@ -30,7 +30,7 @@ const EXIT_REPORTED_WITHIN: Duration = Duration::from_secs(15);
 
 /// Arguments of `run`.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// Name of the Pod and of its container
     #[arg(value_name = "NAME")]
     name: String,
@@ -99,7 +99,7 @@ impl Args {
 }
 
 /// Creates the Pod, and attaches to it if asked to.
-pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
+pub(crate) async fn run(session: Session, args: Args) -> Result<(), CliError> {
     let pod = pod(&args).map_err(CliError::Usage)?;
     let mut manifests = Vec::new();
     if args.expose {

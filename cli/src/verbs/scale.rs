@@ -13,7 +13,7 @@ use crate::output::Format;
 use crate::selector::SelectorFlag;
 use crate::session::{PatchType, Session, WriteOptions, identity};
 
-pub const EXAMPLES: &str = "Examples:
+pub(crate) const EXAMPLES: &str = "Examples:
   trellis scale deploy/web --replicas=5
   trellis scale deploy web api --replicas=0
   trellis scale deploy --all --replicas=0
@@ -21,7 +21,7 @@ pub const EXAMPLES: &str = "Examples:
 
 /// Arguments of `scale`.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// TYPE NAME… or TYPE/NAME…
     #[arg(value_name = "RESOURCE")]
     resources: Vec<String>,
@@ -48,7 +48,7 @@ pub struct Args {
 }
 
 /// Sets the number of replicas.
-pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
+pub(crate) async fn run(session: Session, args: Args) -> Result<(), CliError> {
     let choice = Choice { labels: args.selector.as_ref(), all: args.all, ..Choice::default() };
     let (mut targets, unusable) = choice.targets_or_manifests("scale", &args.resources, &args.source, &session).await?;
     // A file usually holds Services and ConfigMaps beside its workloads.

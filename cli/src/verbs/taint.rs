@@ -11,14 +11,14 @@ use crate::selector::SelectorFlag;
 use crate::session::{PatchType, Session, WriteOptions, identity};
 use crate::target;
 
-pub const EXAMPLES: &str = "Examples:
+pub(crate) const EXAMPLES: &str = "Examples:
   trellis taint nodes n1 dedicated=gpu:NoSchedule
   trellis taint node n1 dedicated:NoSchedule-    # remove one taint
   trellis taint node n1 dedicated-               # remove every taint with the key";
 
 /// Arguments of `taint`.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// node NAME… and KEY[=VALUE]:EFFECT to add, KEY[:EFFECT]- to remove
     #[arg(value_name = "NODE|TAINT", required = true)]
     args: Vec<String>,
@@ -98,7 +98,7 @@ fn edited(before: &[Value], edits: &[Edit], overwrite: bool) -> Result<Vec<Value
 }
 
 /// Edits the taints of each node.
-pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
+pub(crate) async fn run(session: Session, args: Args) -> Result<(), CliError> {
     let (resources, changes) = target::split_changes(&taint_words(&args.args));
     let choice = Choice { labels: args.selector.as_ref(), all: args.all, ..Choice::default() };
     let targets = choice.targets(&session, &resources).await?;

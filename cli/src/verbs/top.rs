@@ -14,7 +14,7 @@ use crate::selector::{SelectorFlag, query_text};
 use crate::session::{Query, Session, identity, warn};
 use crate::target::Target;
 
-pub const EXAMPLES: &str = "Examples:
+pub(crate) const EXAMPLES: &str = "Examples:
   trellis top nodes
   trellis top pods -A --sort-by=memory
   trellis top pod web-1 --containers";
@@ -24,7 +24,7 @@ const MEMORY: &str = "MEMORY(bytes)";
 
 /// Arguments of `top`.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     #[command(subcommand)]
     subject: Subject,
     /// Label selector, such as app=web
@@ -77,7 +77,7 @@ fn amounts(usage: &ResourceUsage) -> [String; 2] {
 }
 
 /// Prints the table. Nodes that do not answer get a warning.
-pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
+pub(crate) async fn run(session: Session, args: Args) -> Result<(), CliError> {
     let (kind, name, all_namespaces) = match &args.subject {
         Subject::Pod { name, all_namespaces, .. } => (Kind::POD, name, *all_namespaces),
         Subject::Node { name } => (Kind::NODE, name, false),

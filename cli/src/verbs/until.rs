@@ -10,7 +10,7 @@ use crate::session::{Change, Query, Session, identity};
 
 /// What there is, and then what becomes of it.
 #[derive(Debug)]
-pub enum Seen<'a> {
+pub(crate) enum Seen<'a> {
     /// All objects of the query: at first, and again when changes were missed.
     All(&'a [Value]),
     /// A change of one.
@@ -19,7 +19,7 @@ pub enum Seen<'a> {
 
 /// Shows `look` what there is and every change of it, until it answers that it has seen enough (true) or the
 /// deadline has come (false).
-pub async fn follow(
+pub(crate) async fn follow(
     session: &Session,
     kind: Kind,
     query: &Query,
@@ -48,7 +48,7 @@ pub async fn follow(
 
 /// An object that something is waited for of.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Awaited {
+pub(crate) struct Awaited {
     pub kind: Kind,
     /// Empty where the kind has none.
     pub namespace: String,
@@ -65,12 +65,12 @@ impl Awaited {
     }
 
     /// `pod/x`, `deployment.apps/web`.
-    pub fn id(&self) -> String {
+    pub(crate) fn id(&self) -> String {
         format!("{}/{}", self.kind.qualified_singular(), self.name)
     }
 
     /// That very object is there no more; another of its name is as good as none.
-    pub fn is_gone(&self, now: Option<&Value>) -> bool {
+    pub(crate) fn is_gone(&self, now: Option<&Value>) -> bool {
         now.is_none_or(|o| !self.uid.is_empty() && o["metadata"]["uid"] != self.uid.as_str())
     }
 
@@ -108,7 +108,7 @@ impl Pending {
 
 /// Waits until `met` is through with each object, which it is shown as it is (None: not there) and as it
 /// becomes. `fields` may narrow what is looked at. Answers those that the deadline came before.
-pub async fn until(
+pub(crate) async fn until(
     session: &Session,
     awaited: Vec<Awaited>,
     fields: &str,

@@ -10,13 +10,13 @@ use crate::output::{self, Format};
 use crate::session::Session;
 use crate::yaml;
 
-pub const EXAMPLES: &str = "Examples:
+pub(crate) const EXAMPLES: &str = "Examples:
   trellis version
   trellis version --client -o json";
 
 /// Arguments of `version`.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// Print only the client version
     #[arg(long)]
     client: bool,
@@ -26,7 +26,7 @@ pub struct Args {
 }
 
 /// Prints the versions.
-pub async fn run(global: &Global, args: &Args) -> Result<(), CliError> {
+pub(crate) async fn run(global: &Global, args: &Args) -> Result<(), CliError> {
     let (release, commit) = version::split(version::program());
     let mut value = json!({"clientVersion": release, "clientCommit": commit, "kubernetesApi": "1.37"});
     let mut missing = None;

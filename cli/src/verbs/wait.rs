@@ -18,7 +18,7 @@ use crate::selector::{SelectorFlag, query_text};
 use crate::session::{Query, Session, identity};
 use crate::target::Target;
 
-pub const EXAMPLES: &str = "Examples:
+pub(crate) const EXAMPLES: &str = "Examples:
   trellis wait --for=condition=Ready pod/web-1 --timeout=30s
   trellis wait --for=condition=Available deploy --all
   trellis wait --for=delete pod -l app=web
@@ -27,7 +27,7 @@ pub const EXAMPLES: &str = "Examples:
 
 /// Arguments of `wait`.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// TYPE NAME… or TYPE/NAME…
     #[arg(value_name = "RESOURCE")]
     resources: Vec<String>,
@@ -112,7 +112,7 @@ fn is_met(wanted: &Wanted, object: Option<&Value>) -> bool {
 }
 
 /// Waits for all objects, in any order.
-pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
+pub(crate) async fn run(session: Session, args: Args) -> Result<(), CliError> {
     let deadline = Instant::now() + args.timeout;
     let choice = Choice { labels: args.selector.as_ref(), all: args.all, ..Choice::default() };
     let (targets, unusable) = choice.targets_or_manifests("wait", &args.resources, &args.source, &session).await?;

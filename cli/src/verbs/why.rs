@@ -11,7 +11,7 @@ use crate::session::Session;
 use crate::verbs::cluster;
 use crate::{output, target};
 
-pub const EXAMPLES: &str = "Examples:
+pub(crate) const EXAMPLES: &str = "Examples:
   trellis why                         # everything that is wrong in the namespace
   trellis why -A                      # and in the cluster
   trellis why web                     # whatever has this name
@@ -22,7 +22,7 @@ pub const EXAMPLES: &str = "Examples:
 
 /// Arguments of `why`.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// A URL, workload, Pod, Service, Ingress, Gateway, route, NetworkPolicy, autoscaler, claim, Namespace or Node [default: the whole namespace]
     #[arg(value_name = "NAME | TYPE/NAME | TYPE NAME", num_args = 1..=2)]
     object: Vec<String>,
@@ -35,7 +35,7 @@ pub struct Args {
 }
 
 /// Prints the diagnosis. Finding a problem is not a failure.
-pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
+pub(crate) async fn run(session: Session, args: Args) -> Result<(), CliError> {
     if args.all_namespaces {
         return cluster_wide(&session, &args).await;
     }

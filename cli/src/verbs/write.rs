@@ -22,7 +22,7 @@ const LARGE_BYTES: usize = 64 * 1024;
 
 /// Flags of the verbs that write whole objects.
 #[derive(clap::Args, Debug)]
-pub struct Options {
+pub(crate) struct Options {
     /// How to treat unknown fields
     #[arg(long, global = true, value_enum, default_value = "strict")]
     pub validate: Validate,
@@ -42,7 +42,7 @@ pub struct Options {
 
 /// What a verb does with each manifest.
 #[derive(Clone, Copy)]
-pub struct Action {
+pub(crate) struct Action {
     pub operation: Operation,
     /// The default of `--field-manager`.
     pub manager: &'static str,
@@ -51,7 +51,7 @@ pub struct Action {
 }
 
 impl Action {
-    pub const fn create(manager: &'static str, done: &'static str) -> Self {
+    pub(crate) const fn create(manager: &'static str, done: &'static str) -> Self {
         Self { operation: Operation::Whole(Write::Create), manager, done: Some(done) }
     }
 
@@ -74,7 +74,7 @@ impl From<Write> for Action {
 
 impl Options {
     /// A new object built from flags. With `--dry-run=client` it has a namespace only if `-n` was given.
-    pub fn manifest(&self, session: &Session, kind: Kind, mut fields: Value) -> Manifest {
+    pub(crate) fn manifest(&self, session: &Session, kind: Kind, mut fields: Value) -> Manifest {
         fields["apiVersion"] = json!(kind.api_version());
         fields["kind"] = json!(kind.name());
         if kind.namespaced() && (session.namespace_given || self.dry_run != DryRun::Client) {
@@ -86,7 +86,7 @@ impl Options {
 
 /// Writes manifests in dependency order, and prints one result for each in that order. It continues
 /// after an error, unless the server is unreachable.
-pub async fn all(
+pub(crate) async fn all(
     session: &Session,
     Loaded { mut manifests, unusable }: Loaded,
     action: Action,
@@ -135,7 +135,12 @@ fn past_tense(outcome: ApplyOutcome) -> &'static str {
 }
 
 /// Writes one manifest. Its warnings are not printed.
-pub async fn one(session: &Session, m: &Manifest, action: Action, options: &Options) -> Result<Written, CliError> {
+pub(crate) async fn one(
+    session: &Session,
+    m: &Manifest,
+    action: Action,
+    options: &Options,
+) -> Result<Written, CliError> {
     let mut object = m.object.clone();
     if let Operation::Whole(write @ (Write::Create | Write::Replace)) = action.operation {
         // As in kubectl, an annotation that is there is kept current.
@@ -173,7 +178,7 @@ fn refuse_null_values(secret: &Value) -> Result<(), CliError> {
 }
 
 /// Records an object in its own annotation, as `apply` does.
-pub fn save_config(object: &mut Value) {
+pub(crate) fn save_config(object: &mut Value) {
     let text = annotation_text(object);
     rfc7386(object, &json!({"metadata": {"annotations": {LAST_APPLIED: text}}}));
 }
@@ -201,7 +206,7 @@ fn batches(manifests: &[Manifest]) -> Vec<&[Manifest]> {
 }
 
 /// Whether to stop after this error: if the server is unreachable, each of the `left` objects would time out too.
-pub fn gives_up(e: &CliError, left: usize) -> bool {
+pub(crate) fn gives_up(e: &CliError, left: usize) -> bool {
     if e.is_unreachable() && left > 0 {
         eprintln!("error: giving up on the remaining {left} objects");
     }
@@ -209,7 +214,7 @@ pub fn gives_up(e: &CliError, left: usize) -> bool {
 }
 
 /// Prints a line for each written object, or all of them as JSON or YAML at the end.
-pub struct Printer {
+pub(crate) struct Printer {
     format: Option<Format>,
     dry_run: DryRun,
     objects: Vec<Value>,
@@ -221,12 +226,12 @@ impl Printer {
     }
 
     /// Reports that the object was `done`, such as "created".
-    pub fn add(&mut self, kind: Kind, object: Value, done: &str) -> Result<(), CliError> {
+    pub(crate) fn add(&mut self, kind: Kind, object: Value, done: &str) -> Result<(), CliError> {
         self.add_with_note(kind, object, done, "")
     }
 
     /// Like [`Printer::add`], with a remark at the end of the line.
-    pub fn add_with_note(&mut self, kind: Kind, object: Value, done: &str, note: &str) -> Result<(), CliError> {
+    pub(crate) fn add_with_note(&mut self, kind: Kind, object: Value, done: &str, note: &str) -> Result<(), CliError> {
         let name = output::name_of(kind, &object);
         match self.format {
             Some(Format::Json | Format::Yaml) => {
@@ -239,7 +244,7 @@ impl Printer {
     }
 
     /// Prints the collected objects.
-    pub fn end(self) -> Result<(), CliError> {
+    pub(crate) fn end(self) -> Result<(), CliError> {
         match self.format {
             Some(format) if !self.objects.is_empty() => {
                 let single = self.objects.len() == 1;

@@ -122,7 +122,7 @@ pub fn decode_as(kind: Resource, object: &Versioned, sealer: &Sealer) -> Result<
 
 /// Label and field selectors of one call.
 #[derive(Debug, Clone, Default)]
-pub struct Selectors {
+pub(crate) struct Selectors {
     labels: LabelSelector,
     fields: FieldSelector,
     /// What the caller's role adds: a field that must have a value.
@@ -151,7 +151,7 @@ impl Selectors {
 
     /// Also leaves out Pods that no node has: they have no address, so the network has nothing
     /// to do for them, and there may be very many.
-    pub fn only_bound(&mut self) {
+    pub(crate) fn only_bound(&mut self) {
         self.bound = true;
     }
 
@@ -173,7 +173,7 @@ impl Selectors {
 
     /// A field with its value by which the store finds all objects that can match, without looking
     /// at the others.
-    pub fn looked_up(&self) -> Option<(&'static str, &str)> {
+    pub(crate) fn looked_up(&self) -> Option<(&'static str, &str)> {
         let value = |f: &&'static str| self.required(f).filter(|v| !v.is_empty()).map(|v| (*f, v));
         INDEXED_FIELDS.iter().find_map(value)
     }

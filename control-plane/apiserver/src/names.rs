@@ -35,7 +35,7 @@ use trellis_proto::identity::Identity;
 use trellis_store::{Op, Store, SysWhen};
 
 /// The cluster's own facts.
-pub const CLUSTER_CONFIG: &str = "cluster/config";
+pub(crate) const CLUSTER_CONFIG: &str = "cluster/config";
 /// The CA's key, sealed with the key-encryption key.
 pub const CA_KEY: &str = "cluster/ca-key";
 /// The keys that sign ServiceAccount tokens, sealed with the key-encryption key.

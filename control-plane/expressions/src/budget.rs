@@ -78,7 +78,7 @@ impl Budget {
     }
 
     /// Evaluates a variable, which has its own cost limit and whose value outlives the current expression.
-    pub fn for_variable<T>(&self, evaluate: impl FnOnce() -> T) -> T {
+    pub(crate) fn for_variable<T>(&self, evaluate: impl FnOnce() -> T) -> T {
         let outer_cost = self.expression_cost.replace(EXPRESSION_COST);
         let (bytes, unretained) = (self.bytes.get(), self.unretained_bytes.get());
         let result = evaluate();
@@ -102,7 +102,7 @@ impl Budget {
     }
 
     /// Charges steps where no error can be returned. The next charge reports it.
-    pub fn step_later(&self, steps: usize) {
+    pub(crate) fn step_later(&self, steps: usize) {
         self.steps.set(self.steps.get().saturating_sub(steps as u64));
     }
 

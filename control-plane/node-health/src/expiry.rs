@@ -7,7 +7,7 @@ use trellis_proto::patience::stretched;
 use super::leases::lease_ttl;
 
 /// How often the leader shows that it is listening.
-pub const TICK: Duration = Duration::from_millis(100);
+pub(crate) const TICK: Duration = Duration::from_millis(100);
 /// Up to this many nodes have the base TTL. Beyond it the TTL grows in proportion, which keeps the cluster at 250
 /// heartbeats a second.
 pub(super) const SMALL_CLUSTER: usize = 100;

@@ -8,10 +8,10 @@
 use std::time::Duration;
 
 /// Long enough for netd to be restarted without anybody noticing.
-pub const WITHOUT_VIEW: Duration = Duration::from_secs(3);
+pub(crate) const WITHOUT_VIEW: Duration = Duration::from_secs(3);
 /// A leader settles first: its own subscription may be reconnecting after the same event that
 /// made it leader.
-pub const SETTLE: Duration = Duration::from_secs(3);
+pub(crate) const SETTLE: Duration = Duration::from_secs(3);
 /// Pause between two handovers of the whole cluster, by the log's time.
 pub const PAUSE: Duration = Duration::from_secs(60);
 

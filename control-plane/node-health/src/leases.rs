@@ -23,14 +23,14 @@ pub const RENEW_EVERY: Duration = Duration::from_millis(400);
 pub const LEASE_TTL: Duration = Duration::from_millis(1_200);
 /// A lease this old has missed a renewal. Nodes that died together are at most one renewal
 /// apart, so when the first one's lease ends the others' are at least this old.
-pub const OVERDUE_AFTER: Duration = Duration::from_millis(800);
+pub(crate) const OVERDUE_AFTER: Duration = Duration::from_millis(800);
 /// [`LEASE_TTL`], as patience has it: agents stretch their beat alike.
 pub fn lease_ttl() -> Duration {
     stretched(LEASE_TTL)
 }
 
 /// [`OVERDUE_AFTER`], as patience has it.
-pub fn overdue_after() -> Duration {
+pub(crate) fn overdue_after() -> Duration {
     stretched(OVERDUE_AFTER)
 }
 
@@ -115,7 +115,7 @@ impl Lease {
 
 /// All leases of one term.
 #[derive(Debug, Default)]
-pub struct LeaseTable {
+pub(crate) struct LeaseTable {
     term: Option<u64>,
     /// It holds all nodes that exist, not only those that spoke first.
     adopted: bool,

@@ -28,5 +28,6 @@ mod timing_tests;
 pub use expiry::join_delay;
 pub use gossip::{GossipView, Liveness, SharedGossip};
 pub use health::{HealthMonitor, NodeHealth};
-pub use leases::{Grant, LeaseTable};
+pub use leases::Grant;
+pub(crate) use leases::LeaseTable;
 pub use registry::NodeRegistry;

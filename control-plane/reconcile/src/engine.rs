@@ -400,7 +400,7 @@ impl Engine {
     }
 
     /// Lets other keys proceed while a transaction waits for a webhook. There is at most one such transaction per key.
-    pub fn on_waiting(&mut self, id: u64) {
+    pub(crate) fn on_waiting(&mut self, id: u64) {
         if let Some(InFlight { origin: Origin::Queue(_), waited: waited @ false, .. }) = self.in_flight.get_mut(&id) {
             *waited = true;
             self.queued_in_flight -= 1;

@@ -26,12 +26,12 @@ fn is_paused(cache: &Cache, namespace: &str) -> bool {
 
 impl Paused {
     /// Returns true if the key must wait, because it is in a paused Namespace.
-    pub fn hold_key(&mut self, request: &Request, cache: &Cache) -> bool {
+    pub(crate) fn hold_key(&mut self, request: &Request, cache: &Cache) -> bool {
         self.hold(request, &request.key.namespace, cache)
     }
 
     /// Returns true if the plan must be dropped, because it changes a paused Namespace from outside.
-    pub fn hold_plan(&mut self, request: &Request, plan: &Plan, cache: &Cache) -> bool {
+    pub(crate) fn hold_plan(&mut self, request: &Request, plan: &Plan, cache: &Cache) -> bool {
         // Those of a namespaced key stay in its Namespace, and there may be thousands.
         if !request.key.namespace.is_empty() {
             return false;

@@ -85,7 +85,7 @@ impl<K: Class + Clone + Ord + Hash> Queue<K> {
     }
 
     /// Looks at `key` at `at`, unless an earlier time is set.
-    pub fn add_at(&mut self, key: K, at: Instant) {
+    pub(crate) fn add_at(&mut self, key: K, at: Instant) {
         let slot = self.slots.entry(key.clone()).or_default();
         if slot.timer.is_some_and(|t| t <= at) {
             return;
@@ -97,7 +97,7 @@ impl<K: Class + Clone + Ord + Hash> Queue<K> {
     }
 
     /// Like [`Queue::add`], but not before `at`.
-    pub fn add_delayed(&mut self, key: K, at: Instant) {
+    pub(crate) fn add_delayed(&mut self, key: K, at: Instant) {
         let waits_already = |slot: &Slot| slot.due.is_some() || (slot.failures > 0 && slot.timer.is_some());
         if !self.slots.get(&key).is_some_and(waits_already) {
             self.add_at(key, at);
@@ -139,7 +139,7 @@ impl<K: Class + Clone + Ord + Hash> Queue<K> {
     }
 
     /// Like [`Queue::failed`], as if `earlier` failures had come directly before.
-    pub fn failed_after(&mut self, key: &K, earlier: u32, now: Instant) {
+    pub(crate) fn failed_after(&mut self, key: &K, earlier: u32, now: Instant) {
         if let Some(slot) = self.slots.get_mut(key) {
             slot.failures = slot.failures.max(earlier);
         }
@@ -147,7 +147,7 @@ impl<K: Class + Clone + Ord + Hash> Queue<K> {
     }
 
     /// Nothing could be written, whatever it was.
-    pub fn unwritten(&mut self, key: &K, now: Instant) {
+    pub(crate) fn unwritten(&mut self, key: &K, now: Instant) {
         self.back_off(key, now, OUTAGE_MAX);
     }
 

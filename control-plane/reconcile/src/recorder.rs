@@ -24,7 +24,7 @@ type DedupKey = (String, String, &'static str, String);
 
 /// See the module.
 #[derive(Debug, Default)]
-pub struct Recorder {
+pub(crate) struct Recorder {
     pending: VecDeque<EventRecord>,
     remembered: HashMap<DedupKey, Event>,
     order: VecDeque<DedupKey>,

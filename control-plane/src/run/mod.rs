@@ -368,7 +368,7 @@ impl Running {
 
     /// Tells the service manager's watchdog of life, as often as it asks and both Raft's own loop
     /// and the controllers' thread answer. Never ends.
-    pub async fn tell_alive(&self) {
+    pub(crate) async fn tell_alive(&self) {
         let mut watchdog = Watchdog::from_env();
         loop {
             watchdog.due().await;

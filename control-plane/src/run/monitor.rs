@@ -22,7 +22,7 @@ struct Monitor {
 
 impl Running {
     /// The health and metrics of this member, which uses `credentials`. Call it on the API's runtime.
-    pub fn monitor(&self, credentials: Arc<Credentials>) -> impl Monitored + use<> {
+    pub(crate) fn monitor(&self, credentials: Arc<Credentials>) -> impl Monitored + use<> {
         let api = Lag::measure("api", &tokio::runtime::Handle::current());
         let mut lags = vec![api, self.controllers.lag(), self.heartbeats.lag()];
         lags.extend(self.consensus.lags());

@@ -34,7 +34,7 @@ impl<T> Derived<T> {
     /// Declares that the value depends only on the objects for which `is_input` holds, so that a change of another
     /// object does not recompute it.
     #[must_use]
-    pub fn depending_on(self, is_input: fn(&Versioned) -> bool) -> Self {
+    pub(crate) fn depending_on(self, is_input: fn(&Versioned) -> bool) -> Self {
         Self { is_input, ..self }
     }
 

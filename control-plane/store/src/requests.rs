@@ -12,9 +12,9 @@ use sha2::{Digest, Sha256};
 
 /// Most remembered requests: thirteen seconds of 20,000 writes a second, for a client repeats a write for
 /// ten; about 60 bytes each.
-pub const MAX_REMEMBERED_REQUESTS: usize = 262_144;
+pub(crate) const MAX_REMEMBERED_REQUESTS: usize = 262_144;
 /// How long one is remembered, in logged time: longer than any client's deadline.
-pub const REQUEST_MEMORY_MILLIS: u64 = 120_000;
+pub(crate) const REQUEST_MEMORY_MILLIS: u64 = 120_000;
 
 /// A step of the logged time beyond this is taken for another clock, not for time that went by: members' clocks may be
 /// half an hour apart.

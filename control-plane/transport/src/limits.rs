@@ -160,7 +160,7 @@ impl Limits {
     }
 
     /// For a caller who is known and sends something.
-    pub fn room(&self, caller: Caller) -> Room {
+    pub(crate) fn room(&self, caller: Caller) -> Room {
         Room(self.count(Some(caller), What::Bytes))
     }
 
@@ -168,7 +168,7 @@ impl Limits {
     ///
     /// # Errors
     /// RESOURCE_EXHAUSTED.
-    pub fn unread(&self, caller: Caller, bytes: usize) -> Result<Option<Permit>, Status> {
+    pub(crate) fn unread(&self, caller: Caller, bytes: usize) -> Result<Option<Permit>, Status> {
         let counted = !caller.is_trusted();
         counted.then(|| self.count(Some(caller), What::Unread).take(bytes).map_err(status)).transpose()
     }
@@ -187,7 +187,7 @@ impl Limits {
     ///
     /// # Errors
     /// UNAUTHENTICATED, PERMISSION_DENIED, RESOURCE_EXHAUSTED.
-    pub fn trusted<T>(&self, request: &Request<T>, what: &'static str) -> Result<(Caller, Permit), Status> {
+    pub(crate) fn trusted<T>(&self, request: &Request<T>, what: &'static str) -> Result<(Caller, Permit), Status> {
         let (caller, permit) = self.call(request)?;
         if !caller.may_administer() {
             return Err(forbidden(&caller, what));
@@ -223,7 +223,7 @@ impl Calls {
 
 /// Room for what one caller sends.
 #[derive(Debug)]
-pub struct Room(Arc<Count>);
+pub(crate) struct Room(Arc<Count>);
 
 impl Room {
     /// For so many more bytes.
@@ -282,7 +282,7 @@ pub fn identity(extensions: &tonic::Extensions) -> Result<Identity, Status> {
 }
 
 /// Where a request came from, for the log.
-pub fn address_of<T>(request: &Request<T>) -> String {
+pub(crate) fn address_of<T>(request: &Request<T>) -> String {
     peer(request).map(|p| p.address.clone()).unwrap_or_default()
 }
 

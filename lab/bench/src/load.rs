@@ -71,7 +71,7 @@ where
 }
 
 /// Awaits one after the other; which one is first changes with each round.
-pub async fn in_turn<A, B>(round: usize, a: impl Future<Output = A>, b: impl Future<Output = B>) -> (A, B) {
+pub(crate) async fn in_turn<A, B>(round: usize, a: impl Future<Output = A>, b: impl Future<Output = B>) -> (A, B) {
     if round.is_multiple_of(2) {
         (a.await, b.await)
     } else {

@@ -72,7 +72,7 @@ impl Consistency {
         self != Self::MonotonicReads
     }
 
-    pub fn has_monotonic_reads(self) -> bool {
+    pub(crate) fn has_monotonic_reads(self) -> bool {
         self != Self::ReadYourWrites
     }
 }

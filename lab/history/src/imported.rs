@@ -32,7 +32,7 @@ impl Names<'_> {
     }
 
     /// A key or an element of a list.
-    pub fn atom(self, number: u64) -> String {
+    pub(crate) fn atom(self, number: u64) -> String {
         let symbol = number.checked_sub(FIRST_SYMBOL).and_then(|index| self.0?.symbols.get(index as usize));
         symbol.map_or_else(|| number.to_string(), String::clone)
     }

@@ -88,7 +88,7 @@ impl<'a> Place<'a> {
         }
     }
 
-    pub fn restrict(self, mut subject: Subject) -> Result<Subject> {
+    pub(crate) fn restrict(self, mut subject: Subject) -> Result<Subject> {
         if let Self::Context(context) | Self::DryRun(context) = self {
             remote::restrict(context, &mut subject)?;
         }
@@ -96,7 +96,7 @@ impl<'a> Place<'a> {
     }
 
     /// The dry run of an application without a scenario.
-    pub fn preview(self, subject: &Subject) -> Result<()> {
+    pub(crate) fn preview(self, subject: &Subject) -> Result<()> {
         if let Self::DryRun(context) = self {
             return remote::dry_run_derived(context, subject, &mut std::io::stdout());
         }

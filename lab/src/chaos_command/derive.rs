@@ -15,7 +15,7 @@ use trellis_lab_core::{Error, Result};
 
 #[derive(Args, Debug)]
 #[allow(rustdoc::broken_intra_doc_links, rustdoc::bare_urls, reason = "the comments are help text")]
-pub struct Application {
+pub(crate) struct Application {
     /// Derive the checks from the application in this namespace; the manifests' objects that name none are deployed there
     #[arg(long, value_name = "NAME", required_unless_present = "files")]
     namespace: Option<String>,

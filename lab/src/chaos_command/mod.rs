@@ -198,7 +198,7 @@ impl Common {
 
 impl Chaos {
     /// Whether the command creates its own labs.
-    pub fn is_fresh(&self) -> bool {
+    pub(crate) fn is_fresh(&self) -> bool {
         match self {
             Self::Init(_) | Self::Judge(_) | Self::Clean(_) => false,
             Self::Run { fresh, .. }

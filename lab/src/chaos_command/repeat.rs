@@ -13,7 +13,7 @@ use super::{Cluster, Fresh, Place, run_once};
 
 /// The run to repeat, and the lab to repeat it in.
 #[derive(Args, Debug)]
-pub struct Source {
+pub(crate) struct Source {
     /// The directory of a report, or its report.json. The commands of its scenario run on this machine
     #[arg(value_name = "REPORT")]
     earlier: PathBuf,

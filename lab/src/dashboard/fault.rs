@@ -54,7 +54,7 @@ impl Daemon {
 
 impl Fault {
     /// `None` for a fault that changes the network.
-    pub fn changed_node(&self) -> Option<&str> {
+    pub(crate) fn changed_node(&self) -> Option<&str> {
         match self {
             Self::Kill { node }
             | Self::Start { node }
@@ -67,7 +67,7 @@ impl Fault {
     }
 
     /// The node whose power the fault cuts.
-    pub fn stopped_node(&self) -> Option<&str> {
+    pub(crate) fn stopped_node(&self) -> Option<&str> {
         match self {
             Self::Kill { node } | Self::Wipe { node } => Some(node),
             _ => None,

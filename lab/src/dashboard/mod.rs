@@ -60,11 +60,11 @@ struct Link {
     stopping: Mutex<BTreeMap<String, Power>>,
 }
 
-pub fn of_namespaces(name: &str, port: u16) -> Result<ExitCode> {
+pub(crate) fn of_namespaces(name: &str, port: u16) -> Result<ExitCode> {
     run(Target::Namespaces(name.to_owned()), port)
 }
 
-pub fn of_vagrant(folder: &Path, port: u16) -> Result<ExitCode> {
+pub(crate) fn of_vagrant(folder: &Path, port: u16) -> Result<ExitCode> {
     Vagrant::open(folder)?.fetch_context()?;
     run(Target::Vagrant(folder.to_owned()), port)
 }

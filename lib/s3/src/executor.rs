@@ -30,7 +30,7 @@ impl Executor {
     }
 
     /// The request may go on for `grace` after a cancellation.
-    pub fn spawn_with_grace<T: Send + 'static>(
+    pub(crate) fn spawn_with_grace<T: Send + 'static>(
         &self,
         grace: Duration,
         request: impl Future<Output = object_store::Result<T>> + Send + 'static,
@@ -52,7 +52,7 @@ impl Executor {
     }
 
     /// Runs even after a cancellation.
-    pub fn spawn_cleanup<T: Send + 'static>(
+    pub(crate) fn spawn_cleanup<T: Send + 'static>(
         &self,
         request: impl Future<Output = Result<T, Error>> + Send + 'static,
     ) -> Task<T> {

@@ -69,7 +69,7 @@ impl Transport {
     }
 
     /// The time since any request last sent or received data.
-    pub fn idle_time(&self) -> Duration {
+    pub(crate) fn idle_time(&self) -> Duration {
         self.last_progress.lock().unwrap_or_else(PoisonError::into_inner).elapsed()
     }
 

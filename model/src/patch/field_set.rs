@@ -55,12 +55,12 @@ impl FieldSet {
     }
 
     /// Removes a field with everything below it.
-    pub fn take_field(&mut self, name: &str) -> Self {
+    pub(crate) fn take_field(&mut self, name: &str) -> Self {
         self.children.remove(&field_step(name)).unwrap_or_default()
     }
 
     /// Removes these fields with everything below them.
-    pub fn remove_fields(&mut self, names: &[&str]) {
+    pub(crate) fn remove_fields(&mut self, names: &[&str]) {
         self.children.retain(|step, _| step.strip_prefix("f:").is_none_or(|name| !names.contains(&name)));
     }
 

@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::PatchError;
 
 /// Most operations in one JSON patch, as in Kubernetes.
-pub const MAX_JSON_PATCH_OPERATIONS: usize = 10_000;
+pub(crate) const MAX_JSON_PATCH_OPERATIONS: usize = 10_000;
 /// Most bytes that the `copy` and `move` operations of one patch may handle. Each copy can double the object.
 const MAX_COPIED_BYTES: usize = 3 * 1024 * 1024;
 /// Deepest nesting that an operation may produce.

@@ -12,7 +12,8 @@ mod structured;
 mod tests;
 
 pub use diff::{merge_diff, strategic_diff};
-pub use json::{MAX_JSON_PATCH_OPERATIONS, json_patch};
+pub(crate) use json::MAX_JSON_PATCH_OPERATIONS;
+pub use json::json_patch;
 pub use ownership::{Apply, ApplyError, Conflict, Manager, Ownership};
 pub use strategic::strategic_merge;
 

@@ -126,7 +126,7 @@ impl<'a> Schema<'a> {
     }
 
     /// Whether the strategy for strategic merge patches includes this one, such as `merge` or `replace`.
-    pub fn has_patch_strategy(self, strategy: &str) -> bool {
+    pub(crate) fn has_patch_strategy(self, strategy: &str) -> bool {
         self.rules().and_then(|rules| rules.patch_strategy).is_some_and(|all| all.split(',').any(|s| s == strategy))
     }
 

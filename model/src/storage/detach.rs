@@ -195,7 +195,7 @@ pub fn is_awaited_by(pod: &Pod) -> bool {
 
 /// The Pod's writable volumes whose data another Pod would share or continue with: claims, and inline volumes of remote
 /// storage.
-pub fn writable_volumes(spec: &PodSpec) -> impl Iterator<Item = &Volume> {
+pub(crate) fn writable_volumes(spec: &PodSpec) -> impl Iterator<Item = &Volume> {
     spec.volumes.iter().flatten().filter(|volume| is_writable_storage(volume) && is_written(spec, volume))
 }
 

@@ -22,7 +22,7 @@ pub fn name(meta: &ObjectMeta) -> String {
 }
 
 /// The AGE cell.
-pub fn age_of(meta: &ObjectMeta, now: Timestamp) -> String {
+pub(crate) fn age_of(meta: &ObjectMeta, now: Timestamp) -> String {
     elapsed(meta.creation_timestamp.as_ref().map(|t| t.0), now)
 }
 
@@ -37,12 +37,12 @@ pub fn text(value: &Option<String>) -> String {
 }
 
 /// The text, or `<none>` if it is empty.
-pub fn or_none(value: String) -> String {
+pub(crate) fn or_none(value: String) -> String {
     if value.is_empty() { NONE.to_owned() } else { value }
 }
 
 /// The first three items and the number of the others, or `<unset>`.
-pub fn abbreviated(items: &[String]) -> String {
+pub(crate) fn abbreviated(items: &[String]) -> String {
     const SHOWN: usize = 3;
     match items.len() {
         0 => "<unset>".to_owned(),

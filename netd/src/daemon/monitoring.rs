@@ -12,7 +12,7 @@ use crate::engine::{Event, Status};
 
 /// Reads the state of a running netd.
 #[derive(Debug)]
-pub struct Monitor {
+pub(crate) struct Monitor {
     /// The engine's queue.
     pub events: mpsc::Sender<Event>,
     /// The gossip view.

@@ -58,7 +58,7 @@ use crate::subsystems::tunnel::Tunnel;
 use crate::subsystems::{Change, Subsystem, virtual_ips};
 
 /// The capacity of the event queue.
-pub const QUEUE: usize = 1024;
+pub(crate) const QUEUE: usize = 1024;
 /// The most events that are handled before the kernel is updated.
 const BATCH: usize = 256;
 /// The interval of a full comparison with the kernel, which finds drift that raises no event.
@@ -454,6 +454,6 @@ fn has_listed(listed: &BTreeSet<Kind>, kinds: &[Kind]) -> bool {
 }
 
 /// The gossip addresses of these machines.
-pub fn gossip_seeds(nodes: &[IpAddr]) -> Vec<SocketAddr> {
+pub(crate) fn gossip_seeds(nodes: &[IpAddr]) -> Vec<SocketAddr> {
     nodes.iter().map(|ip| SocketAddr::new(*ip, trellis_proto::ports::GOSSIP)).collect()
 }

@@ -30,7 +30,7 @@ const CONNECTIONS: u64 = 131_072;
 const CLOSE_WAIT: u64 = 3600;
 
 /// Settings without which tracking breaks connections that policy allows.
-pub fn tune() {
+pub(crate) fn tune() {
     // Best effort: a kernel may lack one, and the room is told of, but not changed, outside of the
     // machine's first network namespace.
     let _ = sysctl::raise("netfilter/nf_conntrack_max", CONNECTIONS);
@@ -45,7 +45,7 @@ const UNACKNOWLEDGED: u64 = 86_400;
 
 /// For connections of which tracking sees a packet now and then ([`super::short`]): it can miss the last acknowledgement, and
 /// would forget the connection after five minutes, as one whose other end is gone.
-pub fn tune_for_gaps() {
+pub(crate) fn tune_for_gaps() {
     // Best effort, as above.
     let _ = sysctl::raise("netfilter/nf_conntrack_tcp_timeout_unacknowledged", UNACKNOWLEDGED);
 }
@@ -103,7 +103,7 @@ impl<A: Address> Tracked<A> {
 
 /// The door to conntrack.
 #[derive(Debug)]
-pub struct Conntrack {
+pub(crate) struct Conntrack {
     socket: NetlinkSocket,
 }
 
@@ -119,7 +119,7 @@ impl Conntrack {
     }
 
     /// All connections of one family.
-    pub fn list_of<A: Address>(&mut self) -> Result<Vec<Tracked<A>>, KernelError> {
+    pub(crate) fn list_of<A: Address>(&mut self) -> Result<Vec<Tracked<A>>, KernelError> {
         self.dump(&[])
     }
 

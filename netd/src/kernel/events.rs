@@ -29,7 +29,7 @@ pub enum Source {
 
 /// A subscription.
 #[derive(Debug)]
-pub struct Events {
+pub(crate) struct Events {
     socket: NetlinkSocket,
 }
 
@@ -44,7 +44,7 @@ impl Events {
     }
 
     /// Forgets what was told so far.
-    pub fn drain(&mut self) -> bool {
+    pub(crate) fn drain(&mut self) -> bool {
         self.socket.drain()
     }
 }

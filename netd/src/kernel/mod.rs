@@ -67,7 +67,7 @@ impl KernelError {
     }
 
     /// The errno, when the kernel gave one.
-    pub fn errno(&self) -> Option<i32> {
+    pub(crate) fn errno(&self) -> Option<i32> {
         match self {
             Self::Refused { source, .. } => source.raw_os_error(),
             _ => None,

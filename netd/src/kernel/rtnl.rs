@@ -23,7 +23,7 @@ use super::socket::{NetlinkSocket, Reply, frame};
 
 /// Routes of ours carry this protocol number (unassigned in Linux' rtnetlink.h): only these are
 /// ever removed.
-pub const ROUTE_PROTOCOL: u8 = 84;
+pub(crate) const ROUTE_PROTOCOL: u8 = 84;
 
 /// IPv6 stores this metric for a route that is given none. It is 0 in a [`Route`], as for IPv4.
 pub(super) const DEFAULT_IPV6_METRIC: u32 = 1024;
@@ -138,7 +138,7 @@ impl Rtnl {
     }
 
     /// Takes over one that was opened in another namespace.
-    pub fn from_fd(fd: OwnedFd) -> Self {
+    pub(crate) fn from_fd(fd: OwnedFd) -> Self {
         Self { socket: NetlinkSocket::from_fd(fd) }
     }
 

@@ -45,7 +45,7 @@ impl Rtnl {
     }
 
     /// All addresses of one family.
-    pub fn addresses_of<A: Address>(&mut self) -> Result<Vec<LinkAddress<A>>, KernelError> {
+    pub(crate) fn addresses_of<A: Address>(&mut self) -> Result<Vec<LinkAddress<A>>, KernelError> {
         let mut request = AddressMessage::default();
         request.header.family = A::FAMILY.into();
         let messages = self.list("list addresses", RouteNetlinkMessage::GetAddress(request), AddressMessage::parse)?;
@@ -58,7 +58,7 @@ impl Rtnl {
     }
 
     /// All permanent neighbour entries of one family.
-    pub fn neighbours_of<A: Address>(&mut self) -> Result<Vec<Neighbour<A>>, KernelError> {
+    pub(crate) fn neighbours_of<A: Address>(&mut self) -> Result<Vec<Neighbour<A>>, KernelError> {
         let mut request = NeighbourMessage::default();
         request.header.family = A::FAMILY.into();
         let messages =
@@ -72,7 +72,7 @@ impl Rtnl {
     }
 
     /// All routes of one family in the main table.
-    pub fn routes_of<A: Address>(&mut self) -> Result<Vec<Route<A>>, KernelError> {
+    pub(crate) fn routes_of<A: Address>(&mut self) -> Result<Vec<Route<A>>, KernelError> {
         self.routes_in(RouteHeader::RT_TABLE_MAIN)
     }
 

@@ -49,7 +49,7 @@ pub struct Reply {
 
 /// A netlink socket bound to the network namespace it was opened in.
 #[derive(Debug)]
-pub struct NetlinkSocket {
+pub(crate) struct NetlinkSocket {
     fd: OwnedFd,
     sequence: u32,
     buffer: Vec<u8>,
@@ -65,7 +65,7 @@ impl NetlinkSocket {
     }
 
     /// Takes over an open netlink socket.
-    pub fn from_fd(fd: OwnedFd) -> Self {
+    pub(crate) fn from_fd(fd: OwnedFd) -> Self {
         // Best effort: without CAP_NET_ADMIN the defaults remain, and large batches fail loudly.
         let _ = setsockopt(&fd, sockopt::SndBufForce, &SEND_BUFFER_BYTES);
         let _ = setsockopt(&fd, sockopt::RcvBufForce, &RECEIVE_BUFFER_BYTES);
@@ -79,7 +79,7 @@ impl NetlinkSocket {
     }
 
     /// Reserves `count` sequence numbers; answers the first.
-    pub fn reserve(&mut self, count: u32) -> u32 {
+    pub(crate) fn reserve(&mut self, count: u32) -> u32 {
         let first = self.sequence.wrapping_add(1);
         self.sequence = self.sequence.wrapping_add(count.max(1));
         first
@@ -102,7 +102,7 @@ impl NetlinkSocket {
 
     /// Sends several messages at once and waits for the answer to the one numbered `last`; the
     /// first error among the answers is the result.
-    pub fn transact(&mut self, messages: &[u8], last: u32) -> io::Result<()> {
+    pub(crate) fn transact(&mut self, messages: &[u8], last: u32) -> io::Result<()> {
         self.send(messages)?;
         loop {
             let length = self.receive()?;
@@ -124,7 +124,7 @@ impl NetlinkSocket {
     }
 
     /// Throws away everything that waits; true when there was anything.
-    pub fn drain(&mut self) -> bool {
+    pub(crate) fn drain(&mut self) -> bool {
         let mut any = false;
         // ENOBUFS reports lost messages; more may be waiting behind it.
         while let Ok(1..) | Err(nix::errno::Errno::ENOBUFS) =

@@ -14,7 +14,7 @@ pub fn set(name: &str, value: &str) -> Result<bool, KernelError> {
 }
 
 /// Sets one that is a number, unless it is as high already.
-pub fn raise(name: &str, least: u64) -> Result<bool, KernelError> {
+pub(crate) fn raise(name: &str, least: u64) -> Result<bool, KernelError> {
     let path = format!("/proc/sys/net/{name}");
     let failed = |source| KernelError::Refused { verb: "read", object: path.clone(), source };
     let is_enough = std::fs::read_to_string(&path).map_err(failed)?.trim().parse().is_ok_and(|now: u64| now >= least);

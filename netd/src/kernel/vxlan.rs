@@ -29,14 +29,14 @@ const LINK_HEADER_BYTES: usize = 16;
 const NEIGHBOR_HEADER_BYTES: usize = 12;
 
 /// The MAC address of the device on the node with this underlay address.
-pub fn mac_of(node: Ipv4Addr) -> Mac {
+pub(crate) fn mac_of(node: Ipv4Addr) -> Mac {
     let [a, b, c, d] = node.octets();
     [0x02, 0x54, a, b, c, d]
 }
 
 impl Rtnl {
     /// Creates the device, down.
-    pub fn add_vxlan(&mut self, name: &str, local: Ipv4Addr, port: u16) -> Result<(), KernelError> {
+    pub(crate) fn add_vxlan(&mut self, name: &str, local: Ipv4Addr, port: u16) -> Result<(), KernelError> {
         self.add_device(name, "vxlan", Some(mac_of(local)), |data| {
             data.bytes(ID, &VNI.to_ne_bytes());
             data.bytes(LOCAL, &local.octets());
@@ -65,7 +65,7 @@ impl Rtnl {
     }
 
     /// Makes the device's entries exactly those of these nodes.
-    pub fn set_vxlan_peers(&mut self, index: u32, peers: &BTreeSet<Ipv4Addr>) -> Result<(), KernelError> {
+    pub(crate) fn set_vxlan_peers(&mut self, index: u32, peers: &BTreeSet<Ipv4Addr>) -> Result<(), KernelError> {
         self.set_entries::<Ipv4Addr>(AF_BRIDGE as u8, index, peers)?;
         self.set_entries::<Ipv4Addr>(AF_INET as u8, index, peers)
     }

@@ -23,28 +23,28 @@ const HEADER_BYTES: usize = 4;
 
 /// `WGDEVICE_A_*`
 mod device {
-    pub const IFINDEX: u16 = 1;
-    pub const PRIVATE_KEY: u16 = 3;
-    pub const PUBLIC_KEY: u16 = 4;
-    pub const LISTEN_PORT: u16 = 6;
-    pub const PEERS: u16 = 8;
+    pub(crate) const IFINDEX: u16 = 1;
+    pub(crate) const PRIVATE_KEY: u16 = 3;
+    pub(crate) const PUBLIC_KEY: u16 = 4;
+    pub(crate) const LISTEN_PORT: u16 = 6;
+    pub(crate) const PEERS: u16 = 8;
 }
 
 /// `WGPEER_A_*` and `WGPEER_F_*`
 mod peer {
-    pub const PUBLIC_KEY: u16 = 1;
-    pub const FLAGS: u16 = 3;
-    pub const ENDPOINT: u16 = 4;
-    pub const ALLOWED_IPS: u16 = 9;
-    pub const REMOVE: u32 = 1;
-    pub const REPLACE_ALLOWED_IPS: u32 = 2;
+    pub(crate) const PUBLIC_KEY: u16 = 1;
+    pub(crate) const FLAGS: u16 = 3;
+    pub(crate) const ENDPOINT: u16 = 4;
+    pub(crate) const ALLOWED_IPS: u16 = 9;
+    pub(crate) const REMOVE: u32 = 1;
+    pub(crate) const REPLACE_ALLOWED_IPS: u32 = 2;
 }
 
 /// `WGALLOWEDIP_A_*`
 mod allowed {
     pub const FAMILY: u16 = 1;
     pub const ADDRESS: u16 = 2;
-    pub const PREFIX: u16 = 3;
+    pub(crate) const PREFIX: u16 = 3;
 }
 
 /// One peer's configuration.

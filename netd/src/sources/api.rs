@@ -41,7 +41,7 @@ const REPORT_PERIOD: Duration = Duration::from_secs(1);
 
 /// Follows all kinds until the engine is gone. With a node, other nodes' Pods are left out unless its policies depend
 /// on them.
-pub async fn follow(connection: Connection, node: Option<String>, events: mpsc::Sender<Event>) {
+pub(crate) async fn follow(connection: Connection, node: Option<String>, events: mpsc::Sender<Event>) {
     tokio::join!(
         follow_kinds(&connection, &Kind::REQUIRED, node.as_deref(), &events),
         follow_kinds(&connection, &Kind::OPTIONAL, None, &events)
@@ -145,7 +145,11 @@ pub async fn report(
 }
 
 /// Publishes the node's tunnel whenever its Node lacks the current one, until the engine is gone.
-pub async fn publish_tunnel(connection: Connection, node: String, mut pending: watch::Receiver<Option<NodeTunnel>>) {
+pub(crate) async fn publish_tunnel(
+    connection: Connection,
+    node: String,
+    mut pending: watch::Receiver<Option<NodeTunnel>>,
+) {
     loop {
         let json = pending.borrow_and_update().as_ref().and_then(|tunnel| serde_json::to_string(tunnel).ok());
         let is_pending = json.is_some();

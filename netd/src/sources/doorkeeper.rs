@@ -23,7 +23,7 @@ impl Doorkeeper {
     }
 
     /// Is it one of them? Whoever is refused finds the connection closed.
-    pub fn admits(&mut self, comer: &UnixStream) -> bool {
+    pub(crate) fn admits(&mut self, comer: &UnixStream) -> bool {
         // It is gone already.
         let Ok(who) = comer.peer_cred() else { return false };
         let admitted = self.is_one_of_us(who.uid(), who.gid());

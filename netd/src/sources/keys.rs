@@ -80,7 +80,7 @@ impl GossipKeys {
 
 /// Stores and applies the keys that the control plane sends.
 #[derive(Debug)]
-pub struct KeyUpdater {
+pub(crate) struct KeyUpdater {
     /// `/etc/trellis`
     pub config_dir: PathBuf,
     /// The keys in use.

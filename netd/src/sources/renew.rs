@@ -9,7 +9,7 @@ use trellis_proto::renewal::{self, Files};
 use trellis_proto::tls::Credentials;
 
 /// Looks and renews for ever.
-pub async fn keep_valid(connection: Connection, credentials: Arc<Credentials>, pki_dir: PathBuf, node: String) {
+pub(crate) async fn keep_valid(connection: Connection, credentials: Arc<Credentials>, pki_dir: PathBuf, node: String) {
     let files = Files::new(&pki_dir, "netd");
     renewal::keep_node_valid(Identity::Netd(node), credentials, files, connection).await;
 }

@@ -39,7 +39,7 @@ const MAX_FOLLOWERS: usize = 64;
 const STREAMS: u32 = 16;
 
 /// Listens for PodNetwork at `path`; the folder is root's alone.
-pub fn bind_pod_network(path: &Path) -> io::Result<UnixListener> {
+pub(crate) fn bind_pod_network(path: &Path) -> io::Result<UnixListener> {
     bind(path, 0o700, 0o600)
 }
 
@@ -80,7 +80,7 @@ pub(crate) async fn pod_network_with(
 /// Where netd runs in root's group (started by hand, or in a lab), the control plane is not in it, and
 /// netd may have started before anybody knew who the control plane is: the socket's mode keeps nobody
 /// off then, and the [`Doorkeeper`] looks at who comes.
-pub fn bind_membership(path: &Path, config_dir: &Path) -> io::Result<(UnixListener, Option<Doorkeeper>)> {
+pub(crate) fn bind_membership(path: &Path, config_dir: &Path) -> io::Result<(UnixListener, Option<Doorkeeper>)> {
     let doorkeeper = rustix::process::getegid().is_root().then(|| Doorkeeper::new(config_dir));
     let listener = bind(path, 0o755, if doorkeeper.is_some() { 0o666 } else { 0o660 })?;
     Ok((listener, doorkeeper))

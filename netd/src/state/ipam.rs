@@ -22,11 +22,11 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 /// How long a freed address rests: longer than a netd may be cut off while its Pods still talk.
-pub const COOLING: Duration = Duration::from_secs(60);
+pub(crate) const COOLING: Duration = Duration::from_secs(60);
 /// How long a freed address waits for netds that have not acted on its Pod's removal, when no other
 /// address is free. One that is dead or hangs beside a living agent would otherwise use up the
 /// addresses of all nodes. An update or a restart of netd takes far less.
-pub const LONG_COOLING: Duration = Duration::from_secs(600);
+pub(crate) const LONG_COOLING: Duration = Duration::from_secs(600);
 /// The shortest rest, even if every node confirms. The flow recorder reads the old Pod's last counters meanwhile.
 const MIN_COOLING: Duration = Duration::from_secs(6);
 
@@ -106,7 +106,7 @@ impl Ipam {
     }
 
     /// To be called on an allocator read from disk: cooling begins anew.
-    pub fn restarted(&mut self, now: Duration) {
+    pub(crate) fn restarted(&mut self, now: Duration) {
         for released in self.entries.values_mut().filter_map(|entry| entry.released.as_mut()) {
             released.since = now;
         }
@@ -161,7 +161,7 @@ impl Ipam {
     }
 
     /// All Pods with their addresses.
-    pub fn in_use(&self) -> impl Iterator<Item = (&str, Ipv4Addr)> {
+    pub(crate) fn in_use(&self) -> impl Iterator<Item = (&str, Ipv4Addr)> {
         self.entries
             .iter()
             .filter(|(_, entry)| entry.released.is_none())
@@ -239,7 +239,7 @@ impl Ipam {
 
     /// An address that a Pod is said to have had (the state file was lost) rests as if it was freed
     /// now; the Pod itself gets it back when it is attached again.
-    pub fn rest(&mut self, pod_uid: &str, ip: Ipv4Addr, now: Duration) -> bool {
+    pub(crate) fn rest(&mut self, pod_uid: &str, ip: Ipv4Addr, now: Duration) -> bool {
         let known = self.entries.values().any(|entry| entry.pod_uid == pod_uid);
         let released = Some(Released { since: now, gone_revision: None });
         !known && self.enter(ip, Entry { pod_uid: pod_uid.into(), released })
@@ -270,7 +270,7 @@ impl Ipam {
     ///
     /// A cluster that was restored from an older snapshot counts on from a lower revision, and may
     /// show Pods again: what was noted before is noted anew then, or nobody would reach it for long.
-    pub fn note_gone(&mut self, revision: u64, shown: impl Fn(&str) -> bool) -> bool {
+    pub(crate) fn note_gone(&mut self, revision: u64, shown: impl Fn(&str) -> bool) -> bool {
         let mut changed = false;
         for entry in self.entries.values_mut() {
             let Some(released) = &mut entry.released else { continue };

@@ -78,7 +78,7 @@ impl Store {
     }
 
     /// Writes the allocations; when this returns they are on disk.
-    pub fn save_ipam(&self, ipam: &Ipam) -> Result<(), StoreError> {
+    pub(crate) fn save_ipam(&self, ipam: &Ipam) -> Result<(), StoreError> {
         file::write_compact(&self.ipam_path(), ipam)
     }
 
@@ -112,7 +112,7 @@ impl Store {
     }
 
     /// The highest gossip epoch used so far; 0 on the first start, and when it cannot be understood.
-    pub fn load_epoch(&self) -> Result<u64, StoreError> {
+    pub(crate) fn load_epoch(&self) -> Result<u64, StoreError> {
         let path = self.folder.join("gossip-epoch.json");
         if let Some(epoch) = earlier_epoch(&path) {
             return Ok(epoch);
@@ -121,7 +121,7 @@ impl Store {
     }
 
     /// Writes the highest gossip epoch.
-    pub fn save_epoch(&self, epoch: u64) -> Result<(), StoreError> {
+    pub(crate) fn save_epoch(&self, epoch: u64) -> Result<(), StoreError> {
         file::write_compact(&self.folder.join("gossip-epoch.json"), &EpochFile { version: VERSION, epoch })
     }
 
@@ -142,7 +142,7 @@ impl Store {
     }
 
     /// Writes how far gossip heard the other nodes.
-    pub fn save_heard(&self, heard: Vec<Heard>) -> Result<(), StoreError> {
+    pub(crate) fn save_heard(&self, heard: Vec<Heard>) -> Result<(), StoreError> {
         file::write_compact(&self.folder.join("gossip-heard.json"), &HeardFile { version: VERSION, heard })
     }
 }
@@ -169,7 +169,7 @@ fn read_version_or_set_aside<T: DeserializeOwned>(path: &Path, newest: u32) -> R
 }
 
 /// A file that is being written beside.
-pub type Saving = JoinHandle<Result<(), StoreError>>;
+pub(crate) type Saving = JoinHandle<Result<(), StoreError>>;
 
 /// Waits for a background write.
 pub(crate) fn finish(saving: Saving) -> Result<(), StoreError> {

@@ -83,7 +83,7 @@ impl Allocator {
         Ok(Candidates { required, optional: usable })
     }
 
-    pub fn assign(&mut self, request: &Request, ids: &Ids) {
+    pub(crate) fn assign(&mut self, request: &Request, ids: &Ids) {
         let pool = if request.is_temporary { &mut self.reusable } else { &mut self.taken };
         pool.entry(request.resource.clone()).or_default().extend(ids.iter().cloned());
     }

@@ -32,7 +32,7 @@ impl Inventory {
         Self { devices, stale_since: None }
     }
 
-    pub fn mark_stale(&mut self, now: Instant) {
+    pub(crate) fn mark_stale(&mut self, now: Instant) {
         self.stale_since.get_or_insert(now);
     }
 
@@ -40,7 +40,7 @@ impl Inventory {
         self.stale_since.is_none()
     }
 
-    pub fn has_expired(&self, now: Instant) -> bool {
+    pub(crate) fn has_expired(&self, now: Instant) -> bool {
         self.stale_since.is_some_and(|since| now.saturating_duration_since(since) >= GRACE_PERIOD)
     }
 
@@ -53,7 +53,7 @@ impl Inventory {
     }
 
     /// A stale list has neither healthy nor unhealthy devices.
-    pub fn with_health(&self, is_healthy: bool) -> impl Iterator<Item = &String> {
+    pub(crate) fn with_health(&self, is_healthy: bool) -> impl Iterator<Item = &String> {
         let matching = self.devices.iter().filter(move |(_, health)| self.is_current() && **health == is_healthy);
         matching.map(|(id, _)| id)
     }

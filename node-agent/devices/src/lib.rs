@@ -28,7 +28,7 @@ mod api {
     pub const HEALTHY: &str = "Healthy";
     /// Below the kubelet directory.
     pub const DIRECTORY: &str = "device-plugins";
-    pub const AGENT_SOCKET: &str = "kubelet.sock";
+    pub(crate) const AGENT_SOCKET: &str = "kubelet.sock";
 }
 
 pub use allocator::requested_resources;

@@ -42,7 +42,7 @@ impl Plugin {
     }
 
     /// Has no timeout: a plugin may wait for its hardware before it sends the first list.
-    pub async fn list_and_watch(&self) -> Result<Streaming<DeviceList>, Status> {
+    pub(crate) async fn list_and_watch(&self) -> Result<Streaming<DeviceList>, Status> {
         Ok(self.client().list_and_watch(Empty {}).await?.into_inner())
     }
 

@@ -20,7 +20,7 @@ use crate::api::{
 use crate::plugin::{channel, with_timeout};
 
 /// Lists a container's devices, separated by commas.
-pub const VARIABLE: &str = "TEST_DEVICES";
+pub(crate) const VARIABLE: &str = "TEST_DEVICES";
 const SOCKET: &str = "trellis-test.sock";
 const POLL_PERIOD: Duration = Duration::from_millis(250);
 

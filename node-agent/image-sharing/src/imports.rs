@@ -55,11 +55,11 @@ impl Imports {
     }
 
     /// For a cluster that does not share images.
-    pub fn clear_missed(&self) {
+    pub(crate) fn clear_missed(&self) {
         self.missed.send_replace(Some(BTreeMap::new()));
     }
 
-    pub fn missed(&self) -> Vec<String> {
+    pub(crate) fn missed(&self) -> Vec<String> {
         self.missed.borrow().iter().flat_map(BTreeMap::keys).cloned().collect()
     }
 }

@@ -84,7 +84,7 @@ impl Peer {
     }
 
     /// Whether a call failed because it was below the pace's minimum.
-    pub fn was_slow(&self) -> bool {
+    pub(crate) fn was_slow(&self) -> bool {
         self.was_slow.load(Ordering::Relaxed)
     }
 
@@ -96,7 +96,7 @@ impl Peer {
         result.map_err(refused)
     }
 
-    pub async fn contents(&self) -> io::Result<bytes::Bytes> {
+    pub(crate) async fn contents(&self) -> io::Result<bytes::Bytes> {
         let mut client = self.client.clone().max_decoding_message_size(MESSAGE_LIMIT_BYTES);
         let reply = self.within(self.pace.minimum().1, client.get_contents(self.claim.clone())).await?;
         Ok(reply.into_inner().json)

@@ -118,22 +118,22 @@ pub(crate) struct Backoff {
 }
 
 impl Backoff {
-    pub fn for_failures() -> Self {
+    pub(crate) fn for_failures() -> Self {
         Self { first: Duration::from_secs(2), max: Duration::from_secs(300), delays: BTreeMap::new() }
     }
 
-    pub fn for_lack_of_room() -> Self {
+    pub(crate) fn for_lack_of_room() -> Self {
         Self { first: Duration::from_secs(600), max: Duration::from_secs(6 * 3600), delays: BTreeMap::new() }
     }
 
-    pub fn strike(&mut self, name: &str, now: Instant) {
+    pub(crate) fn strike(&mut self, name: &str, now: Instant) {
         self.delays.retain(|_, (end, _)| now < *end + self.max);
         let delay = self.delays.get(name).map_or(self.first, |(_, last)| (*last * 2).min(self.max));
         self.delays.insert(name.to_owned(), (now + delay, delay));
     }
 
     /// Ends the delays. The next strike still doubles them.
-    pub fn end_all(&mut self, now: Instant) {
+    pub(crate) fn end_all(&mut self, now: Instant) {
         for (end, _) in self.delays.values_mut() {
             *end = now.min(*end);
         }
@@ -143,7 +143,7 @@ impl Backoff {
         self.delays.iter().filter(|(_, (end, _))| now < *end).map(|(name, _)| name.clone()).collect()
     }
 
-    pub fn next_end(&self, now: Instant) -> Option<Instant> {
+    pub(crate) fn next_end(&self, now: Instant) -> Option<Instant> {
         self.delays.values().map(|(end, _)| *end).filter(|end| now < *end).min()
     }
 }
@@ -163,7 +163,7 @@ impl Spares {
     }
 
     /// Those of the IDs that have been unassigned for long enough. If one stays, its time begins again.
-    pub fn expired(&mut self, unassigned: BTreeSet<String>, now: Instant) -> BTreeSet<String> {
+    pub(crate) fn expired(&mut self, unassigned: BTreeSet<String>, now: Instant) -> BTreeSet<String> {
         let before = std::mem::take(&mut self.unassigned_since);
         let mut expired = BTreeSet::new();
         for id in unassigned {

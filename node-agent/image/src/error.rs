@@ -101,7 +101,7 @@ impl ImageError {
 
     /// Is trying again later of any use?
     #[must_use]
-    pub fn is_temporary(&self) -> bool {
+    pub(crate) fn is_temporary(&self) -> bool {
         matches!(self, Self::Registry { .. } | Self::Refused { .. } | Self::Io { .. } | Self::Digest { .. })
     }
 }

@@ -64,12 +64,12 @@ impl Partial {
         self.offset
     }
 
-    pub fn is_interrupted(&self) -> bool {
+    pub(crate) fn is_interrupted(&self) -> bool {
         self.is_interrupted
     }
 
     /// The whole blob: what was saved, and then `rest`, which is saved as it is read.
-    pub fn followed_by<R: Read>(&mut self, rest: R) -> Blob<'_, R> {
+    pub(crate) fn followed_by<R: Read>(&mut self, rest: R) -> Blob<'_, R> {
         Blob { saved_bytes_left: self.offset, partial: self, rest }
     }
 

@@ -95,7 +95,7 @@ impl RemoteError {
         }
     }
 
-    pub fn is_timeout(&self) -> bool {
+    pub(crate) fn is_timeout(&self) -> bool {
         matches!(self, Self::Registry(Error::RequestError(error)) if error.is_timeout())
     }
 
@@ -215,7 +215,7 @@ impl Remote {
     }
 
     /// Whether any request got an HTTP response, whatever its status.
-    pub fn has_responded(&self) -> bool {
+    pub(crate) fn has_responded(&self) -> bool {
         self.responded.load(Ordering::Relaxed)
     }
 

@@ -353,7 +353,7 @@ impl Shared {
     }
 
     /// Gives the full name to the image that has come from its repository with this digest, if there is one. Blocking.
-    pub fn name_by_digest(&self, name: &str, digest: &str) -> Result<(), ImageError> {
+    pub(crate) fn name_by_digest(&self, name: &str, digest: &str) -> Result<(), ImageError> {
         let wanted = records::repo_digest(&crate::parse(name)?, digest);
         let mut index = self.index();
         let found = index.by_id.values().find(|record| record.repo_digests.contains(&wanted));
@@ -412,7 +412,7 @@ impl Shared {
 
     /// Records a complete image; a name it takes leaves the image that had it before. Blocking:
     /// waits for the disk.
-    pub fn commit(&self, new: NewImage) -> Result<Arc<Image>, ImageError> {
+    pub(crate) fn commit(&self, new: NewImage) -> Result<Arc<Image>, ImageError> {
         // A copy that only adds a name or a grant has written no layer, and a failover may be waiting for it.
         let has_same_layers = self.index().by_id.get(&new.id).is_some_and(|before| before.diff_ids == new.diff_ids);
         if new.packed.is_empty() || !has_same_layers {

@@ -5,14 +5,14 @@ use std::time::Duration;
 /// (Kubernetes: 10 s).
 pub const FIRST: Duration = Duration::from_secs(10);
 /// Longest wait (Kubernetes: `MaxContainerBackOff`, 300 s).
-pub const LONGEST: Duration = Duration::from_secs(300);
+pub(crate) const LONGEST: Duration = Duration::from_secs(300);
 /// A container that ran this long starts afresh (Kubernetes: twice the longest wait).
-pub const RESET_AFTER: Duration = Duration::from_secs(600);
+pub(crate) const RESET_AFTER: Duration = Duration::from_secs(600);
 /// First wait after a local step (sandbox, network, volumes, teardown) failed: such steps fail
 /// because something else on the node is late, which heals fast.
-pub const STEP_FIRST: Duration = Duration::from_millis(250);
+pub(crate) const STEP_FIRST: Duration = Duration::from_millis(250);
 /// Longest wait of a local step.
-pub const STEP_LONGEST: Duration = Duration::from_secs(20);
+pub(crate) const STEP_LONGEST: Duration = Duration::from_secs(20);
 /// How often a step that waits for a ConfigMap or Secret runs without a change, which keeps its Event from expiring.
 pub const RECHECK: Duration = Duration::from_secs(120);
 
@@ -58,12 +58,12 @@ impl Backoff {
     }
 
     /// Continues from a wait remembered on disk.
-    pub fn resume(&mut self, current: Duration) {
+    pub(crate) fn resume(&mut self, current: Duration) {
         self.current = current.min(self.longest);
     }
 
     /// Forgets what went wrong.
-    pub fn reset(&mut self) {
+    pub(crate) fn reset(&mut self) {
         self.current = Duration::ZERO;
     }
 }

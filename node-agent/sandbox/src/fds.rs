@@ -10,7 +10,7 @@ use rustix::net::{
 };
 
 /// The most descriptors that travel with one message here.
-pub const MAX_FDS: usize = 8;
+pub(crate) const MAX_FDS: usize = 8;
 
 /// Sends `bytes` (at least one) with `fds` beside them; gives how many bytes went out.
 ///

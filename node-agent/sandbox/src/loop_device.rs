@@ -109,7 +109,7 @@ impl LoopDevice {
     }
 
     /// Makes the device as large as its image is now.
-    pub fn refresh_size(&self) -> Result<(), SandboxError> {
+    pub(crate) fn refresh_size(&self) -> Result<(), SandboxError> {
         // SAFETY: this ioctl takes no argument.
         let result = unsafe { libc::ioctl(self.file.as_raw_fd(), LOOP_SET_CAPACITY, 0) };
         check(result).map(drop).map_err(|e| SandboxError::new("resize", self.path.display(), e))

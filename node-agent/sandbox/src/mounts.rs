@@ -153,7 +153,7 @@ pub fn all_downstream() -> Result<(), SandboxError> {
 ///
 /// # Errors
 /// What the kernel says.
-pub fn all_private() -> Result<(), SandboxError> {
+pub(crate) fn all_private() -> Result<(), SandboxError> {
     propagation(MountPropagationFlags::PRIVATE)
 }
 

@@ -129,7 +129,7 @@ impl NsCommand {
 
     /// `cgroup.procs` files, open for writing, of the cgroups that the child joins first.
     #[must_use]
-    pub fn cgroup_procs(mut self, files: Vec<File>) -> Self {
+    pub(crate) fn cgroup_procs(mut self, files: Vec<File>) -> Self {
         self.cgroup_procs = files;
         self
     }

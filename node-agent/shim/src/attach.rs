@@ -57,7 +57,7 @@ impl Client {
 }
 
 /// The clients attached to one container.
-pub struct Attachments {
+pub(crate) struct Attachments {
     clients: Vec<Client>,
     /// Output so far and its size, until the first attach.
     replay: Option<(Chunks, usize)>,
@@ -94,17 +94,17 @@ impl Attachments {
     }
 
     /// Writes backlogs, and drops clients that are gone or stalled.
-    pub fn flush(&mut self) {
+    pub(crate) fn flush(&mut self) {
         self.clients.retain_mut(|client| client.flush(Instant::now()));
     }
 
     /// The pipes that must become writable before the container is read again, and when each is given up.
-    pub fn blocked(&self) -> impl Iterator<Item = (&OwnedFd, Instant)> {
+    pub(crate) fn blocked(&self) -> impl Iterator<Item = (&OwnedFd, Instant)> {
         self.clients.iter().filter_map(|c| Some((&c.pipes[c.backlog.front()?.0], c.progress + STALL_LIMIT)))
     }
 
     /// The container has exited. The pipes grow to take the rest of its output, which then outlives the shim.
-    pub fn close(&mut self) {
+    pub(crate) fn close(&mut self) {
         for pipe in self.clients.iter().filter(|c| !c.backlog.is_empty()).flat_map(|c| &c.pipes) {
             // If this fails, the client loses what does not fit; the log still has it.
             let _ = rustix::pipe::fcntl_setpipe_size(pipe, LAST_PIPE_BYTES);
@@ -116,7 +116,7 @@ impl Attachments {
 
 impl Shim {
     /// Handles an attach frame.
-    pub fn attach(&mut self, conn: u64, request: &Attach, fds: Vec<OwnedFd>) {
+    pub(crate) fn attach(&mut self, conn: u64, request: &Attach, fds: Vec<OwnedFd>) {
         match self.add_client(request, fds) {
             Ok(input) => self.answer(conn, &Reply::Done, input.into_iter().collect()),
             Err(reply) => self.answer(conn, &reply, Vec::new()),

@@ -15,7 +15,7 @@ pub fn now() -> Moment {
 }
 
 /// Writes `2026-11-21T09:42:55.123456789Z`.
-pub fn write_rfc3339(out: &mut Vec<u8>, wall_nanos: u64) {
+pub(crate) fn write_rfc3339(out: &mut Vec<u8>, wall_nanos: u64) {
     let (seconds, nanos) = (wall_nanos / 1_000_000_000, wall_nanos % 1_000_000_000);
     let (year, month, day) = civil(seconds / 86_400);
     let (hour, minute, second) = (seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);

@@ -19,7 +19,7 @@ const MAX_WAITING_FDS: usize = 8;
 
 /// What a connection is waiting for; while it waits, its next request is not read.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Waiting {
+pub(crate) enum Waiting {
     /// Nothing: a request may come.
     No,
     /// A helper process will answer.
@@ -50,7 +50,7 @@ impl<'de> serde::Deserialize<'de> for Frame {
 }
 
 /// A connection.
-pub struct Conn {
+pub(crate) struct Conn {
     /// Non-blocking.
     pub stream: UnixStream,
     /// See [`Waiting`].
@@ -81,7 +81,7 @@ impl Conn {
     }
 
     /// Reads what is there. `false`: the agent is gone.
-    pub fn fill(&mut self, buffer: &mut [u8]) -> bool {
+    pub(crate) fn fill(&mut self, buffer: &mut [u8]) -> bool {
         match receive_with_fds(&self.stream, buffer, &mut self.fds) {
             Ok(0) => false,
             Ok(n) => {
@@ -111,7 +111,7 @@ impl Conn {
     }
 
     /// Queues a reply.
-    pub fn reply(&mut self, reply: &Reply, fds: Vec<OwnedFd>) {
+    pub(crate) fn reply(&mut self, reply: &Reply, fds: Vec<OwnedFd>) {
         match encode(reply) {
             Ok(bytes) => {
                 self.unread += bytes.len();
@@ -126,12 +126,12 @@ impl Conn {
     }
 
     /// There is something to send.
-    pub fn wants_write(&self) -> bool {
+    pub(crate) fn wants_write(&self) -> bool {
         !self.out.is_empty()
     }
 
     /// Sends what goes. `false`: the agent is gone.
-    pub fn flush(&mut self) -> bool {
+    pub(crate) fn flush(&mut self) -> bool {
         while let Some((bytes, sent, fds)) = self.out.front_mut() {
             let borrowed: Vec<BorrowedFd<'_>> = fds.iter().map(AsFd::as_fd).collect();
             match send_with_fds(&self.stream, &bytes[*sent..], &borrowed) {

@@ -31,7 +31,7 @@ const KILL_WITHIN: Duration = Duration::from_secs(8);
 const MAX_CONTAINERS: usize = 256;
 
 /// One container.
-pub struct Container {
+pub(crate) struct Container {
     /// `None` while its helper works.
     pub state: Option<ContainerState>,
     /// Standard output and error; a terminal is the first.
@@ -58,7 +58,7 @@ struct Draft {
 
 impl Container {
     /// One read; `false` when nothing (more) is there now.
-    pub fn read_output(&mut self, which: usize, buffer: &mut [u8]) -> bool {
+    pub(crate) fn read_output(&mut self, which: usize, buffer: &mut [u8]) -> bool {
         let Some(stream) = &mut self.streams[which] else { return false };
         let mut lines = Vec::new();
         let now = clock::now().wall_nanos;
@@ -83,7 +83,7 @@ impl Container {
     }
 
     /// It lives: it has a process and has not exited.
-    pub fn is_live(&self) -> bool {
+    pub(crate) fn is_live(&self) -> bool {
         self.state.as_ref().is_some_and(|s| s.phase != Phase::Exited)
     }
 }
@@ -107,7 +107,7 @@ fn valid_id(id: &str) -> bool {
 
 impl Shim {
     /// The container's folder.
-    pub fn bundle(&self, id: &str) -> PathBuf {
+    pub(crate) fn bundle(&self, id: &str) -> PathBuf {
         self.config.dir.join("containers").join(id)
     }
 
@@ -343,7 +343,7 @@ impl Shim {
     }
 
     /// SIGKILL to everything.
-    pub fn kill_all(&mut self) {
+    pub(crate) fn kill_all(&mut self) {
         for container in self.containers.values() {
             container.group.thaw();
             for pid in container.group.processes() {
@@ -376,7 +376,7 @@ impl Shim {
     }
 
     /// Removes all traces of a container that has no process (any more); gives the first error.
-    pub fn discard(&mut self, id: &str, remove_upper: bool) -> Option<String> {
+    pub(crate) fn discard(&mut self, id: &str, remove_upper: bool) -> Option<String> {
         let (bundle, runtime) = (self.bundle(id), self.runtime().join(id));
         let container = self.containers.get(id)?;
         let mut errors = Vec::new();
@@ -408,7 +408,7 @@ impl Shim {
 
 /// Gives a pipe to the user whose program gets it: one that opens `/dev/stdout` again does so as that user. What is no
 /// pipe may be the node's own `/dev/null`.
-pub fn owned_by(pipe: &OwnedFd, uid: u32, gid: u32) -> std::io::Result<()> {
+pub(crate) fn owned_by(pipe: &OwnedFd, uid: u32, gid: u32) -> std::io::Result<()> {
     if rustix::fs::FileType::from_raw_mode(rustix::fs::fstat(pipe)?.st_mode) != rustix::fs::FileType::Fifo {
         return Ok(());
     }

@@ -237,7 +237,7 @@ impl Create {
 }
 
 /// The whole spec as prepared, for exec; libcontainer's own copy may lack what is done for it.
-pub const PREPARED: &str = "prepared.json";
+pub(crate) const PREPARED: &str = "prepared.json";
 
 /// An image may have a link that leads nowhere where something is to be mounted, as `/etc/resolv.conf` to a file of
 /// systemd's. libcontainer can neither follow it nor make anything there: it goes, from the container's layer only.
@@ -341,12 +341,12 @@ fn clamp_oom_score(spec: &mut Spec, notes: &mut Vec<String>) {
 }
 
 /// Sets this process' oom_score_adj, which its children inherit.
-pub fn set_oom_score(value: i32) -> io::Result<()> {
+pub(crate) fn set_oom_score(value: i32) -> io::Result<()> {
     fs::write(Path::new("/proc/self/oom_score_adj"), value.to_string())
 }
 
 /// An error with all its sources.
-pub fn chain(error: &dyn std::error::Error) -> String {
+pub(crate) fn chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(inner) = source {

@@ -15,7 +15,7 @@ const KILL_ROUNDS: usize = 8;
 const HANDOVER: Duration = Duration::from_secs(2);
 
 /// Kills `leader`, its session and all their descendants within the container's cgroup.
-pub fn kill_tree(group: &Cgroup, leader: i32) {
+pub(crate) fn kill_tree(group: &Cgroup, leader: i32) {
     let mut tree = BTreeSet::from([leader]);
     for _ in 0..KILL_ROUNDS {
         let known = tree.len();
@@ -52,7 +52,7 @@ fn parent_and_session(pid: i32) -> Option<(i32, i32)> {
 
 /// A second read end of a hook's or probe's output pipe. It keeps a background job from dying of SIGPIPE when the
 /// agent stops reading or restarts.
-pub struct OutputDrain {
+pub(crate) struct OutputDrain {
     pub fd: OwnedFd,
     pub exec_id: u64,
     /// When the shim starts to discard the output; `None` while the command runs.
@@ -73,16 +73,16 @@ impl OutputDrain {
         Some(Self { fd, exec_id, from: None })
     }
 
-    pub fn command_exited(&mut self) {
+    pub(crate) fn command_exited(&mut self) {
         self.from = Some(Instant::now() + HANDOVER);
     }
 
-    pub fn is_active(&self, now: Instant) -> bool {
+    pub(crate) fn is_active(&self, now: Instant) -> bool {
         self.from.is_some_and(|from| from <= now)
     }
 
     /// Discards one read; `false` at the end of the output.
-    pub fn discard(&self, buffer: &mut [u8]) -> bool {
+    pub(crate) fn discard(&self, buffer: &mut [u8]) -> bool {
         matches!(rustix::io::read(&self.fd, buffer), Ok(1..) | Err(Errno::AGAIN | Errno::INTR))
     }
 }

@@ -18,7 +18,7 @@ const ASIDE: &str = "/dev/.volume";
 ///
 /// # Errors
 /// For a bind whose place the volume lacks: making it would write to the node's `/dev`.
-pub fn set_aside(spec: &mut Spec) -> Result<bool, String> {
+pub(crate) fn set_aside(spec: &mut Spec) -> Result<bool, String> {
     let Some(mounts) = spec.mounts_mut() else { return Ok(false) };
     let is_bind = |m: &Mount| m.typ().as_deref() == Some("bind");
     let Some(volume) = mounts.iter().find(|m| is_bind(m) && m.destination() == Path::new(DEV)) else {
@@ -44,7 +44,7 @@ pub fn set_aside(spec: &mut Spec) -> Result<bool, String> {
 ///
 /// # Errors
 /// What the kernel says.
-pub fn put_in_place() -> Result<(), SandboxError> {
+pub(crate) fn put_in_place() -> Result<(), SandboxError> {
     mounts::relocate(Path::new(ASIDE), Path::new(DEV))
 }
 

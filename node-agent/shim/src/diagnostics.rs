@@ -17,7 +17,7 @@ use tracing::{Event, Level, Metadata, Subscriber};
 const MAX_TEXT: usize = 2048;
 
 /// The reading end.
-pub struct Diagnostics(OwnedFd);
+pub(crate) struct Diagnostics(OwnedFd);
 
 impl Diagnostics {
     /// Starts collecting in this process and those it will fork. `None` without a pipe to spare.

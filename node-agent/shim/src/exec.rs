@@ -29,9 +29,9 @@ use crate::helper::{Report, report};
 use crate::userns::UserNamespace;
 
 /// A shell's exit code for a program that is not there.
-pub const NOT_FOUND: i32 = 127;
+pub(crate) const NOT_FOUND: i32 = 127;
 /// A shell's exit code for a program that cannot be executed.
-pub const CANNOT_EXECUTE: i32 = 126;
+pub(crate) const CANNOT_EXECUTE: i32 = 126;
 
 /// Why the second fork did not become the program.
 enum NotStarted {
@@ -54,7 +54,7 @@ impl NotStarted {
 }
 
 /// What the helper needs.
-pub struct ExecJob {
+pub(crate) struct ExecJob {
     /// The request.
     pub request: Exec,
     /// The container's bundle, with the spec as prepared.

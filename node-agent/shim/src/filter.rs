@@ -32,7 +32,7 @@ const MAX_FILES: usize = 64;
 
 /// Why a filter could not be compiled.
 #[derive(Debug, thiserror::Error)]
-pub enum FilterError {
+pub(crate) enum FilterError {
     /// The library refused a rule.
     #[error("cannot compile the seccomp filter: {0}")]
     Library(#[from] SeccompError),
@@ -46,7 +46,7 @@ pub enum FilterError {
 ///
 /// # Errors
 /// What libseccomp says. A folder that cannot be used only costs time.
-pub fn compiled(folder: &Path, rules: &LinuxSeccomp) -> Result<Option<Vec<u8>>, FilterError> {
+pub(crate) fn compiled(folder: &Path, rules: &LinuxSeccomp) -> Result<Option<Vec<u8>>, FilterError> {
     let Some(head) = head(rules) else { return Ok(None) };
     let mut hasher = DefaultHasher::new();
     head.hash(&mut hasher);
@@ -171,7 +171,7 @@ fn conditions(args: &[LinuxSeccompArg]) -> Option<Vec<ScmpArgCompare>> {
 
 /// The last steps of a container's first process, taken over from libcontainer.
 #[derive(Clone, Debug)]
-pub struct Confined {
+pub(crate) struct Confined {
     program: Option<Vec<u8>>,
     capabilities: Option<LinuxCapabilities>,
     no_new_privileges: bool,
@@ -193,14 +193,14 @@ impl Confined {
     ///
     /// # Errors
     /// A text that says which of them failed; the process must not go on then.
-    pub fn apply(&self) -> Result<(), String> {
+    pub(crate) fn apply(&self) -> Result<(), String> {
         confine(self.program.as_deref(), self.capabilities.as_ref(), self.no_new_privileges)
     }
 }
 
 /// Without no_new_privs the filter needs CAP_SYS_ADMIN and so comes first; with it, it comes as
 /// late as can be.
-pub fn confine(
+pub(crate) fn confine(
     program: Option<&[u8]>,
     sets: Option<&LinuxCapabilities>,
     no_new_privileges: bool,

@@ -32,7 +32,7 @@ pub struct Report {
 }
 
 /// In the helper: sends a report. Nobody listening means that the shim has given up on it.
-pub fn report(socket: &UnixStream, report: &Report, fds: &[BorrowedFd<'_>]) {
+pub(crate) fn report(socket: &UnixStream, report: &Report, fds: &[BorrowedFd<'_>]) {
     let mut line = serde_json::to_vec(report).unwrap_or_default();
     line.truncate(MAX_REPORT_BYTES - 1);
     line.push(b'\n');
@@ -52,7 +52,7 @@ pub enum Purpose {
 
 /// In the shim: a running helper.
 #[derive(Debug)]
-pub struct Helper {
+pub(crate) struct Helper {
     /// Its process.
     pub pid: i32,
     /// The shim's end; non-blocking.
@@ -99,7 +99,7 @@ impl Helper {
     }
 
     /// Reads all that is there.
-    pub fn listen(&mut self) {
+    pub(crate) fn listen(&mut self) {
         let mut buffer = [0; 4096];
         loop {
             match receive_with_fds(&self.socket, &mut buffer, &mut self.fds) {
@@ -131,7 +131,7 @@ impl Helper {
 
     /// It has said all: a create after its one report (the container keeps the socket open until
     /// its `execve`), an exec when the socket is closed (by its `execve`).
-    pub fn is_done(&self) -> bool {
+    pub(crate) fn is_done(&self) -> bool {
         match self.purpose {
             Purpose::Create(_) => self.ended || self.said.pid.is_some() || self.said.error.is_some(),
             Purpose::Exec(_) => self.ended,

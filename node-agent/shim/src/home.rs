@@ -12,7 +12,7 @@ use trellis_shim_protocol::home;
 const MAX_PASSWD_BYTES: u64 = 1 << 20;
 
 /// The environment of the spec's process. Call it inside the container, with the process's user and capabilities.
-pub fn environment(spec: &Spec) -> Vec<String> {
+pub(crate) fn environment(spec: &Spec) -> Vec<String> {
     let mut env = spec.process().as_ref().and_then(|process| process.env().clone()).unwrap_or_default();
     if home::is_default(spec)
         && let Some(entry) = env.iter_mut().find(|entry| entry.starts_with("HOME="))

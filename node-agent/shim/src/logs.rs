@@ -19,10 +19,10 @@ use crate::clock;
 const MAX_PART: usize = 16 * 1024;
 
 /// What one read takes at most: bounds how long one noisy container keeps the others waiting.
-pub const READ_BYTES: usize = 32 * 1024;
+pub(crate) const READ_BYTES: usize = 32 * 1024;
 
 /// One of a container's output streams.
-pub struct Stream {
+pub(crate) struct Stream {
     /// The pipe's reading end, or a terminal's master; non-blocking.
     pub fd: OwnedFd,
     name: &'static str,
@@ -77,7 +77,7 @@ impl Stream {
 }
 
 /// A container's log file.
-pub struct Sink {
+pub(crate) struct Sink {
     config: LogConfig,
     file: Option<File>,
     size: u64,
@@ -94,7 +94,7 @@ impl Sink {
     }
 
     /// Opens the file by its path again.
-    pub fn reopen(&mut self) -> io::Result<()> {
+    pub(crate) fn reopen(&mut self) -> io::Result<()> {
         let Some(path) = &self.config.path else { return Ok(()) };
         if let Some(dir) = path.parent() {
             fs::create_dir_all(dir)?;

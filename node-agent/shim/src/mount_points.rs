@@ -39,7 +39,7 @@ enum Entry {
 ///
 /// # Errors
 /// A message that names the volume and its mount path.
-pub fn prepare(spec: &mut Spec, rootfs: &Path, volumes: &Volumes) -> Result<(), String> {
+pub(crate) fn prepare(spec: &mut Spec, rootfs: &Path, volumes: &Volumes) -> Result<(), String> {
     let mut mounted = vec![Mounted { destination: "/".into(), source: Some(rootfs.to_owned()), may_create: true }];
     let mut writable = vec![true];
     for mount in spec.mounts_mut().iter_mut().flatten() {
@@ -67,7 +67,7 @@ pub fn prepare(spec: &mut Spec, rootfs: &Path, volumes: &Volumes) -> Result<(), 
 }
 
 /// The message for a mount that cannot be made.
-pub fn failure(volumes: &Volumes, destination: &Path, why: &str) -> String {
+pub(crate) fn failure(volumes: &Volumes, destination: &Path, why: &str) -> String {
     match volumes.get(destination) {
         Some(volume) => format!("cannot mount volume {:?} at {}: {why}", volume.name, destination.display()),
         None => format!("cannot mount {}: {why}", destination.display()),

@@ -23,7 +23,7 @@ use crate::home;
 
 /// What is left to do when libcontainer has done its part.
 #[derive(Clone, Debug)]
-pub struct Payload {
+pub(crate) struct Payload {
     /// Filter and capabilities, unless libcontainer sees to them.
     pub confined: Option<Confined>,
     /// A volume waits to be moved to `/dev`.

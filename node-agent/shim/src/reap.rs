@@ -23,7 +23,7 @@ const MAX_FINISHED_EXECS: usize = 64;
 
 impl Shim {
     /// Reaps all that have ended. Helpers are heard first, so that their processes have names.
-    pub fn reap(&mut self) {
+    pub(crate) fn reap(&mut self) {
         let mut ended = Vec::new();
         while let Ok(Some((pid, status))) = rustix::process::wait(WaitOptions::NOHANG) {
             if status.exited() || status.signaled() {
@@ -61,7 +61,7 @@ impl Shim {
     }
 
     /// Helpers that have said all: their container or exec stands, or does not.
-    pub fn finish_helpers(&mut self) {
+    pub(crate) fn finish_helpers(&mut self) {
         while let Some(at) = self.helpers.iter().position(|h| h.is_done()) {
             let mut helper = self.helpers.swap_remove(at);
             let pid = helper.said.pid;

@@ -11,7 +11,7 @@ const WRAPPERS: [&str; 4] = [
 ];
 
 /// The sentence for libcontainer's error (with its sources) and the first of the events it logged.
-pub fn concise(error: &str, events: &str) -> String {
+pub(crate) fn concise(error: &str, events: &str) -> String {
     let mut cause = error.trim();
     while let Some(inner) = WRAPPERS.iter().find_map(|w| cause.strip_prefix(w)) {
         cause = inner.trim_start();

@@ -14,11 +14,11 @@ use crate::helper::{Helper, Purpose, Report};
 use crate::server::{ExecRecord, Shim, refuse};
 
 /// Running at once in a Pod: probes and people.
-pub const MAX_RUNNING_EXECS: usize = 256;
+pub(crate) const MAX_RUNNING_EXECS: usize = 256;
 
 impl Shim {
     /// Handles one request of a connection.
-    pub fn handle(&mut self, conn: u64, frame: Frame, fds: Vec<OwnedFd>) {
+    pub(crate) fn handle(&mut self, conn: u64, frame: Frame, fds: Vec<OwnedFd>) {
         let greeted = self.conns.get(&conn).is_some_and(|c| c.version > 0);
         if !greeted && !matches!(frame, Frame::Request(Request::Hello { .. })) {
             self.answer(conn, &refuse(ErrorCode::Invalid, "the first request must be hello"), Vec::new());
@@ -162,7 +162,7 @@ impl Shim {
     }
 
     /// The exec's helper has closed its socket: by `execve`, or after an error.
-    pub fn exec_started(&mut self, conn: u64, exec_id: u64, said: Report, master: Option<OwnedFd>) {
+    pub(crate) fn exec_started(&mut self, conn: u64, exec_id: u64, said: Report, master: Option<OwnedFd>) {
         let gone = !self.conns.contains_key(&conn);
         match (said.pid, said.error) {
             (Some(pid), None) => {

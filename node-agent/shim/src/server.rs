@@ -51,7 +51,7 @@ pub struct Surface {
 }
 
 /// An exec'd process.
-pub struct ExecRecord {
+pub(crate) struct ExecRecord {
     /// Its process; 0 while it is being started.
     pub pid: i32,
     /// How it ended.
@@ -63,7 +63,7 @@ pub struct ExecRecord {
 }
 
 /// Everything.
-pub struct Shim {
+pub(crate) struct Shim {
     pub config: SandboxConfig,
     pub surface: Surface,
     pub host_pid: i32,
@@ -128,7 +128,7 @@ impl Shim {
     }
 
     /// Serves until [`trellis_shim_protocol::Request::Shutdown`].
-    pub fn serve(&mut self) {
+    pub(crate) fn serve(&mut self) {
         loop {
             let ready = self.wait();
             // First, so that a request which waited while the machine was paused cannot extend a deadline that is over.
@@ -304,7 +304,7 @@ impl Shim {
     }
 
     /// Answers a connection that waits, and frees it for its next request.
-    pub fn answer(&mut self, conn: u64, reply: &Reply, fds: Vec<OwnedFd>) {
+    pub(crate) fn answer(&mut self, conn: u64, reply: &Reply, fds: Vec<OwnedFd>) {
         if let Some(conn) = self.conns.get_mut(&conn) {
             conn.waiting = Waiting::No;
             conn.reply(reply, fds);
@@ -312,7 +312,7 @@ impl Shim {
     }
 
     /// Answers all that wait for something.
-    pub fn answer_waiting(&mut self, what: &Waiting, reply: &Reply) {
+    pub(crate) fn answer_waiting(&mut self, what: &Waiting, reply: &Reply) {
         let waiting: Vec<u64> = self.conns.iter().filter(|(_, c)| c.waiting == *what).map(|(id, _)| *id).collect();
         for id in waiting {
             self.answer(id, reply, Vec::new());
@@ -320,12 +320,12 @@ impl Shim {
     }
 
     /// Reads one chunk of a container's output into its log.
-    pub fn read_output(&mut self, id: &str, which: usize) -> bool {
+    pub(crate) fn read_output(&mut self, id: &str, which: usize) -> bool {
         self.containers.get_mut(id).is_some_and(|container| container.read_output(which, &mut self.buffer))
     }
 }
 
 /// An error reply.
-pub fn refuse(code: ErrorCode, message: impl Into<String>) -> Reply {
+pub(crate) fn refuse(code: ErrorCode, message: impl Into<String>) -> Reply {
     Reply::Error { code, message: message.into() }
 }

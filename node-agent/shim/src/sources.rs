@@ -26,7 +26,7 @@ const CLONE: OpenTreeFlags =
     OpenTreeFlags::OPEN_TREE_CLONE.union(OpenTreeFlags::OPEN_TREE_CLOEXEC).union(OpenTreeFlags::AT_RECURSIVE);
 
 #[derive(Debug, thiserror::Error)]
-pub enum StageError {
+pub(crate) enum StageError {
     #[error(transparent)]
     Setup(#[from] SandboxError),
     #[error("{}", failure(volumes, destination, &source.to_string()))]
@@ -34,13 +34,13 @@ pub enum StageError {
 }
 
 /// The calling process's mount namespace.
-pub fn own_namespace() -> io::Result<OwnedFd> {
+pub(crate) fn own_namespace() -> io::Result<OwnedFd> {
     File::open("/proc/self/ns/mnt").map(OwnedFd::from)
 }
 
 /// Attaches the sources below `dir`, and points the spec's mounts there. Only for a helper: it changes the process's
 /// mount namespace. With `users`, all sources except `shm` are staged, and idmapped.
-pub fn stage(
+pub(crate) fn stage(
     spec: &mut Spec,
     sub_paths: &[SubPath],
     node: &OwnedFd,
@@ -91,7 +91,7 @@ fn may_hold_mounts(mount: &Mount, volumes: &Volumes) -> bool {
     volumes.contains_key(mount.destination()) && ["rprivate", "rslave", "rshared"].iter().any(|o| has_option(mount, o))
 }
 
-pub fn has_option(mount: &Mount, option: &str) -> bool {
+pub(crate) fn has_option(mount: &Mount, option: &str) -> bool {
     mount.options().iter().flatten().any(|own| own == option)
 }
 
@@ -114,7 +114,7 @@ fn clone_source(mount: &Mount, sub_path: Option<&SubPath>) -> io::Result<OwnedFd
     tree.map_err(|e| io::Error::new(e.kind(), format!("cannot open its subPath: {e}")))
 }
 
-pub fn attach(tree: &OwnedFd, target: &Path, is_private: bool) -> io::Result<()> {
+pub(crate) fn attach(tree: &OwnedFd, target: &Path, is_private: bool) -> io::Result<()> {
     if FileType::from_raw_mode(rustix::fs::fstat(tree)?.st_mode) == FileType::Directory {
         fs::create_dir(target)?;
     } else {

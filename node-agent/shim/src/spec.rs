@@ -25,7 +25,7 @@ pub enum Pids {
 }
 
 /// What the corrections depend on.
-pub struct Surroundings<'a> {
+pub(crate) struct Surroundings<'a> {
     /// The mounted root.
     pub rootfs: &'a Path,
     /// The container's cgroup below the (rebased) hierarchies.
@@ -43,10 +43,10 @@ pub struct Surroundings<'a> {
 /// Why a spec cannot be used.
 #[derive(Debug, thiserror::Error)]
 #[error("the container's spec {0}")]
-pub struct SpecError(&'static str);
+pub(crate) struct SpecError(&'static str);
 
 /// Applies all corrections.
-pub fn prepare(spec: &mut Spec, around: &Surroundings<'_>) -> Result<(), SpecError> {
+pub(crate) fn prepare(spec: &mut Spec, around: &Surroundings<'_>) -> Result<(), SpecError> {
     let read_only = spec.root().as_ref().and_then(|r| r.readonly()).unwrap_or(false);
     let root = RootBuilder::default()
         .path(around.rootfs)
@@ -121,7 +121,7 @@ const CGROUP_OPTIONS: [&str; 6] = [
 
 /// Who mounts cgroup2 in the node's own cgroup namespace, as privileged containers do, sets these options for the whole
 /// node. So it asks for those that the node has: `systemd`'s protection of memory would end otherwise.
-pub fn keep_cgroup_options(spec: &mut Spec, mounted: &[MountInfo]) {
+pub(crate) fn keep_cgroup_options(spec: &mut Spec, mounted: &[MountInfo]) {
     let node = mounted.iter().find(|m| m.fs_type == "cgroup2");
     let has = node.iter().flat_map(|m| m.super_options.split(',')).filter(|o| CGROUP_OPTIONS.contains(o));
     let has: Vec<String> = has.map(str::to_owned).collect();
@@ -148,7 +148,7 @@ fn namespaces(around: &Surroundings<'_>) -> Vec<LinuxNamespace> {
 
 /// libcontainer 0.7 reads `SCMP_CMP_MASKED_EQ` with value and valueTwo exchanged: OCI and runc say
 /// `argument & value == valueTwo`, it compares `argument & valueTwo == value`, which would refuse every `clone`.
-pub fn fix_masked_equal(seccomp: &mut LinuxSeccomp) {
+pub(crate) fn fix_masked_equal(seccomp: &mut LinuxSeccomp) {
     let mut rules = seccomp.syscalls().clone().unwrap_or_default();
     for rule in &mut rules {
         let Some(mut args) = rule.args().clone() else { continue };
@@ -182,7 +182,7 @@ fn share_shm(spec: &mut Spec, shm: &Path) {
 }
 
 /// The devices rules of a spec, for cgroup v2, where libcontainer (without its libbpf) ignores them.
-pub fn device_rules(spec: &Spec) -> Vec<Rule> {
+pub(crate) fn device_rules(spec: &Spec) -> Vec<Rule> {
     let resources = spec.linux().as_ref().and_then(|l| l.resources().as_ref());
     let number = |n: Option<i64>| n.and_then(|n| u32::try_from(n).ok());
     resources

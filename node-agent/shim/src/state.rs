@@ -14,7 +14,7 @@ use crate::conn::Waiting;
 use crate::server::Shim;
 
 /// Replaces a JSON file atomically, but not durably.
-pub fn replace_json(path: &Path, text: &[u8]) -> io::Result<()> {
+pub(crate) fn replace_json(path: &Path, text: &[u8]) -> io::Result<()> {
     let mut replacement = AtomicFile::recreate(&path.with_extension("json.new"), 0o600)?;
     replacement.write_all(text)?;
     replacement.rename(path)
@@ -42,13 +42,13 @@ impl Shim {
     }
 
     /// Writes the state file.
-    pub fn persist(&self) -> io::Result<()> {
+    pub(crate) fn persist(&self) -> io::Result<()> {
         let text = serde_json::to_vec(&self.state())?;
         replace_json(&self.config.dir.join(STATE), &text)
     }
 
     /// Something happened: remember it on disk, then tell.
-    pub fn happened(&mut self, id: &str, what: Happening) {
+    pub(crate) fn happened(&mut self, id: &str, what: Happening) {
         self.last_event += 1;
         let event = Event { sequence: self.last_event, at: clock::now(), id: id.to_owned(), what };
         if let Err(e) = self.persist() {
@@ -64,7 +64,7 @@ impl Shim {
     }
 
     /// A line in the shim's own log; at most [`MAX_NOTES`] in its life.
-    pub fn note(&mut self, text: &str) {
+    pub(crate) fn note(&mut self, text: &str) {
         self.notes += 1;
         if self.notes <= MAX_NOTES && self.said.len() < MAX_SAID && self.said.insert(text.to_owned()) {
             let mut line = Vec::new();

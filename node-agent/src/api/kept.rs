@@ -92,7 +92,7 @@ impl Kept {
     }
 
     /// A Pod is over. Blocking: what nobody needs then is removed.
-    pub fn unpin(&self, uid: &str) {
+    pub(crate) fn unpin(&self, uid: &str) {
         let free = unpin(&mut self.pinned.lock().unwrap_or_else(PoisonError::into_inner), uid);
         for id in free {
             self.remove(&id);
@@ -100,12 +100,12 @@ impl Kept {
     }
 
     /// Does a Pod of this node need it?
-    pub fn is_pinned(&self, id: &Id) -> bool {
+    pub(crate) fn is_pinned(&self, id: &Id) -> bool {
         self.pinned.lock().unwrap_or_else(PoisonError::into_inner).contains_key(id)
     }
 
     /// Writes an object that a Pod needs. Blocking; on disk when it returns.
-    pub fn save<T: Serialize>(&self, id: &Id, object: &T) -> Result<(), KeptError> {
+    pub(crate) fn save<T: Serialize>(&self, id: &Id, object: &T) -> Result<(), KeptError> {
         let path = self.path(id)?;
         let json = serde_json::to_vec(object)
             .map_err(|e| KeptError::Unreadable { path: path.clone(), reason: e.to_string() })?;
@@ -174,7 +174,7 @@ impl Kept {
     }
 
     /// Removes everything that no Pod needs: what an agent left that ended in between. Blocking.
-    pub fn sweep(&self) {
+    pub(crate) fn sweep(&self) {
         for kind in [RefKind::ConfigMap, RefKind::Secret] {
             let word = kind.word();
             for namespace in entry_names(&self.dir.join(word)) {

@@ -32,7 +32,7 @@ pub fn channel(credentials: &Credentials) -> watch::Sender<Arc<Projected>> {
 }
 
 /// Takes part in key rotations. Never returns.
-pub async fn follow(
+pub(crate) async fn follow(
     conn: Connection,
     credentials: Arc<Credentials>,
     node: String,

@@ -30,7 +30,7 @@ const KEEPALIVE: Duration = Duration::from_secs(10);
 
 /// The members to dial: this machine's own over its socket first, then those that gossip shows
 /// alive, then those remembered.
-pub fn endpoints(config: &NodeConfig, gossiped: &BTreeSet<String>) -> Vec<String> {
+pub(crate) fn endpoints(config: &NodeConfig, gossiped: &BTreeSet<String>) -> Vec<String> {
     let local = config.api_unix_socket.iter().map(|p| format!("unix://{}", p.display()));
     let alive = gossiped.iter().map(|address| format!("https://{address}"));
     let mut all: Vec<String> = Vec::new();
@@ -43,7 +43,7 @@ pub fn endpoints(config: &NodeConfig, gossiped: &BTreeSet<String>) -> Vec<String
 }
 
 /// Keeps the connection's endpoints right, for ever.
-pub async fn follow(config_dir: PathBuf, run_dir: PathBuf, mut config: NodeConfig, conn: Connection) {
+pub(crate) async fn follow(config_dir: PathBuf, run_dir: PathBuf, mut config: NodeConfig, conn: Connection) {
     let (send, mut gossiped) = watch::channel(BTreeSet::new());
     tokio::spawn(follow_gossip(run_dir.join("netd-public/membership.sock"), send, conn.clone()));
     let mut stored = config.members.clone();

@@ -32,7 +32,7 @@ pub(crate) fn connect(config_dir: &Path) -> anyhow::Result<(Connection, String)>
 }
 
 /// Takes a Pod out of the API for good; one that is gone, or whose name another bears, is done.
-pub async fn delete_pod(conn: &Connection, pod: &Pod) -> Result<(), ApiError> {
+pub(crate) async fn delete_pod(conn: &Connection, pod: &Pod) -> Result<(), ApiError> {
     let how = Deletion { grace_period_seconds: Some(0), uid: pod.uid().to_owned(), ..Deletion::default() };
     match Api::raw(conn, key("Pod", pod.namespace(), "")).remove(pod.name(), &how).await {
         Ok(_) | Err(ApiError::NotFound(_) | ApiError::Conflict(_)) => Ok(()),

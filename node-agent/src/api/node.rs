@@ -62,7 +62,7 @@ pub struct Machine {
 }
 
 /// Whether Pods can have a network here, and why not.
-pub type NetworkReady = watch::Receiver<Result<(), String>>;
+pub(crate) type NetworkReady = watch::Receiver<Result<(), String>>;
 
 /// The message of the Node's Ready condition, if the disk has failed.
 pub(crate) type DiskHealth = watch::Receiver<Result<(), String>>;
@@ -102,7 +102,7 @@ impl NodeIpv6 {
 
 impl Machine {
     /// Asks the kernel; `data` is where Pods write.
-    pub fn measure(data: &std::path::Path) -> Self {
+    pub(crate) fn measure(data: &std::path::Path) -> Self {
         let of_machine = || std::thread::available_parallelism().map_or(1, |cpus| cpus.get() as u64);
         let cpus = crate::confinement::cpu_limit_millis().map_or_else(of_machine, |millis| (millis / 1000).max(1));
         let disk = rustix::fs::statvfs(data).map_or(0, |s| s.f_blocks * s.f_frsize);
@@ -137,7 +137,7 @@ fn with_extended(mut amounts: BTreeMap<String, Quantity>, old: Option<&NodeStatu
 
 /// Keeps the Node object true.
 #[derive(Debug)]
-pub struct NodeReporter {
+pub(crate) struct NodeReporter {
     pub(crate) capabilities: Capabilities,
     pub(crate) user_namespaces: userns::Mode,
     /// The control plane.

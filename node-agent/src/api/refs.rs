@@ -71,7 +71,7 @@ impl RefCache {
     }
 
     /// Begins to follow objects of a namespace.
-    pub fn hold(self: &Arc<Self>, namespace: &str, wanted: BTreeSet<(RefKind, String)>) -> Held {
+    pub(crate) fn hold(self: &Arc<Self>, namespace: &str, wanted: BTreeSet<(RefKind, String)>) -> Held {
         let all = wanted.into_iter().map(|(kind, name)| {
             let receiver = self.one((kind, namespace.to_owned(), name.clone()));
             (kind, name, receiver)
@@ -260,7 +260,7 @@ impl Held {
     }
 
     /// What is known now.
-    pub fn snapshot(&mut self) -> Refs {
+    pub(crate) fn snapshot(&mut self) -> Refs {
         let mut refs = Refs::default();
         for (_, name, receiver) in &mut self.all {
             match receiver.borrow_and_update().clone() {

@@ -56,12 +56,12 @@ pub struct Known {
 
 impl Known {
     /// Whether the control plane has listed Services since the agent started.
-    pub fn is_listed(&self) -> bool {
+    pub(crate) fn is_listed(&self) -> bool {
         self.answer == Answer::Listed
     }
 
     /// The ClusterIP of `kube-system/kube-dns`.
-    pub fn dns_address(&self) -> Option<IpAddr> {
+    pub(crate) fn dns_address(&self) -> Option<IpAddr> {
         Some(self.services.get("kube-system")?.get("kube-dns")?.ip)
     }
 

@@ -29,10 +29,10 @@ const OWN_CONDITIONS: [&str; 7] = [
 ];
 
 /// What is wished, and the object it was derived from.
-pub type Wish = Option<(Arc<Pod>, PodStatus)>;
+pub(crate) type Wish = Option<(Arc<Pod>, PodStatus)>;
 
 /// Begins to write what will be wished.
-pub fn writer(conn: &Connection) -> watch::Sender<Wish> {
+pub(crate) fn writer(conn: &Connection) -> watch::Sender<Wish> {
     let (wishes, wished) = watch::channel(None);
     tokio::spawn(run(conn.clone(), wished));
     wishes

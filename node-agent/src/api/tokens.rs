@@ -33,7 +33,7 @@ const OTHER_KEY_SECONDS: i64 = 2;
 const MAX_AGE_SECONDS: i64 = 24 * 3600;
 
 /// Whether a volume of the Pod projects a token.
-pub fn are_needed(pod: &Pod) -> bool {
+pub(crate) fn are_needed(pod: &Pod) -> bool {
     sources(pod).next().is_some()
 }
 
@@ -57,7 +57,7 @@ impl Token {
 }
 
 /// See the module.
-pub struct Tokens {
+pub(crate) struct Tokens {
     conn: Connection,
     kept: Arc<Kept>,
     pod: Arc<Pod>,
@@ -76,7 +76,7 @@ impl std::fmt::Debug for Tokens {
 
 impl Tokens {
     /// The tokens that the disk cache has for the Pod.
-    pub async fn cached(conn: Connection, kept: Arc<Kept>, pod: Arc<Pod>) -> Self {
+    pub(crate) async fn cached(conn: Connection, kept: Arc<Kept>, pod: Arc<Pod>) -> Self {
         let mut tokens =
             Self { conn, kept, pod, by_key: BTreeMap::new(), header: String::new(), unsaved: false, failed: false };
         if are_needed(&tokens.pod) {
@@ -112,12 +112,12 @@ impl Tokens {
     }
 
     /// Makes every token due that another key has signed. An empty header accepts all.
-    pub fn require_header(&mut self, header: &str) {
+    pub(crate) fn require_header(&mut self, header: &str) {
         header.clone_into(&mut self.header);
     }
 
     /// Whether no token has to be replaced because of its key.
-    pub fn have_required_header(&self) -> bool {
+    pub(crate) fn have_required_header(&self) -> bool {
         self.by_key.values().all(|token| self.has_header(token))
     }
 
@@ -125,7 +125,7 @@ impl Tokens {
     ///
     /// # Errors
     /// Why one was not issued. The previous one stays.
-    pub async fn renew(&mut self) -> Result<(), String> {
+    pub(crate) async fn renew(&mut self) -> Result<(), String> {
         let pod = Arc::clone(&self.pod);
         self.failed = true;
         for source in sources(&pod) {
@@ -143,7 +143,7 @@ impl Tokens {
     }
 
     /// Caches new tokens, then waits until [`Tokens::renew`] should be called. Safe to cancel.
-    pub async fn due(&mut self) {
+    pub(crate) async fn due(&mut self) {
         if self.unsaved {
             tokio::time::sleep(SAVE_AFTER).await;
             let (kept, id, by_key) = (Arc::clone(&self.kept), self.id(), self.by_key.clone());

@@ -34,7 +34,7 @@ impl Evictor {
     }
 
     /// Whether the last victim may still hold resources. A measurement taken meanwhile justifies no further eviction.
-    pub fn is_waiting(&mut self) -> bool {
+    pub(crate) fn is_waiting(&mut self) -> bool {
         // A Pod's teardown removes these last.
         let holds_resources = |dir: &PodDir| dir.containers().exists() || dir.etc().exists();
         self.stopping.take_if(|(dir, deadline)| Instant::now() >= *deadline || !holds_resources(dir));
@@ -42,21 +42,21 @@ impl Evictor {
     }
 
     /// The Pods that can be evicted. That includes a deleted Pod in its grace period, which is then cut short.
-    pub fn active_pods(&self) -> Vec<Arc<PodView>> {
+    pub(crate) fn active_pods(&self) -> Vec<Arc<PodView>> {
         let mut pods = self.ctx.registry.all();
         pods.retain(|view| is_active(view));
         pods
     }
 
-    pub fn announce(&self, breach: &Breach) {
+    pub(crate) fn announce(&self, breach: &Breach) {
         self.node_event(true, "EvictionThresholdMet", format!("Attempting to reclaim {}", breach.signal.resource()));
     }
 
-    pub fn node_event(&self, warning: bool, reason: &'static str, message: String) {
+    pub(crate) fn node_event(&self, warning: bool, reason: &'static str, message: String) {
         self.ctx.recorder.node(Note { warning, reason, message, container: None });
     }
 
-    pub async fn evict(&mut self, victim: &Candidate, breach: &Breach) {
+    pub(crate) async fn evict(&mut self, victim: &Candidate, breach: &Breach) {
         let event = Event::EvictedForPressure { message: victim.message(breach), grace: breach.grace };
         self.send(&victim.pod, event, breach.signal.name(), breach.grace).await;
     }

@@ -40,7 +40,7 @@ impl Access {
     }
 
     /// Lets each Secret whose credentials have pulled the image use it with later ones. Returns whether any was new.
-    pub async fn record(&self, store: &ImageStore, id: &str) -> Result<bool, ImageError> {
+    pub(crate) async fn record(&self, store: &ImageStore, id: &str) -> Result<bool, ImageError> {
         let mut is_changed = false;
         for Login { credential, secret } in &self.logins {
             is_changed |= store.extend_grant(id, credential, secret).await?;

@@ -57,7 +57,7 @@ fn tell(ctx: &Context, done: &Collected, limits: &Limits) {
 /// The images that Pods of this node refer to, by what lies on disk: every Pod has its folder
 /// before anything is begun for it, and keeps it as long as it exists, also while the agent is not
 /// yet aware of it.
-pub fn in_use(store: &ImageStore, data: &Path) -> BTreeSet<String> {
+pub(crate) fn in_use(store: &ImageStore, data: &Path) -> BTreeSet<String> {
     let all = store.list().unwrap_or_default();
     let mut used = BTreeSet::new();
     for uid in persist::known_uids(data) {

@@ -22,7 +22,7 @@ const PROGRESS_EVERY: Duration = Duration::from_secs(5);
 const MEGABYTE: u64 = 1_000_000;
 
 /// imagePullPolicy, with Kubernetes' default by tag.
-pub fn policy(c: &Container) -> PullPolicy {
+pub(crate) fn policy(c: &Container) -> PullPolicy {
     match c.image_pull_policy.as_deref() {
         Some("Always") => PullPolicy::Always,
         Some("Never") => PullPolicy::Never,
@@ -152,7 +152,7 @@ pub fn reason(error: &ImageError) -> &'static str {
 
 /// `imageID` in status: the repository with the digest that its registry served for the name, which may be an index's.
 /// An import has its manifest's.
-pub fn status_id(image: &Image, full_name: &str) -> String {
+pub(crate) fn status_id(image: &Image, full_name: &str) -> String {
     if image.manifest_digest.is_empty() {
         return image.id.clone();
     }
@@ -166,7 +166,7 @@ pub fn status_id(image: &Image, full_name: &str) -> String {
 }
 
 /// What a Pod's owner reads about a failed pull.
-pub fn failure(name: &str, error: &ImageError) -> String {
+pub(crate) fn failure(name: &str, error: &ImageError) -> String {
     match error {
         ImageError::Name { reason, .. } => format!("Failed to apply default image tag {name:?}: {reason}"),
         ImageError::NotPresent { .. } => format!("Container {}", ImageError::NotPresent { name: name.to_owned() }),
@@ -177,10 +177,10 @@ pub fn failure(name: &str, error: &ImageError) -> String {
 }
 
 /// Is told, for people, how far a pull is that takes its time.
-pub type Tell = Arc<dyn Fn(String) + Send + Sync>;
+pub(crate) type Tell = Arc<dyn Fn(String) + Send + Sync>;
 
 /// Fetches `name` if the policy asks for it, and keeps its progress in `received_bytes`.
-pub async fn ensure(
+pub(crate) async fn ensure(
     store: ImageStore,
     name: String,
     policy: PullPolicy,

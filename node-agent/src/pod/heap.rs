@@ -24,7 +24,7 @@ impl HeapTrimmer {
         trimmer
     }
 
-    pub fn schedule(&self) {
+    pub(crate) fn schedule(&self) {
         self.0.notify_one();
     }
 }

@@ -10,7 +10,7 @@ use trellis_model::workload::has_stable_identity;
 
 /// The identities that have a worker, by namespace and name.
 #[derive(Debug, Default)]
-pub struct Identities {
+pub(crate) struct Identities {
     held: HashMap<(String, String), Holder>,
 }
 
@@ -22,7 +22,7 @@ struct Holder {
 
 impl Identities {
     /// Whether the Pod may start now. If not, [`Identities::release`] returns it later.
-    pub fn acquire(&mut self, pod: &Arc<Pod>) -> bool {
+    pub(crate) fn acquire(&mut self, pod: &Arc<Pod>) -> bool {
         let meta = &pod.metadata;
         if !has_stable_identity(meta) {
             return true;
@@ -41,7 +41,7 @@ impl Identities {
     }
 
     /// Forgets the waiting Pods whose UIDs no longer exist.
-    pub fn retain_waiting(&mut self, exists: impl Fn(&str) -> bool) {
+    pub(crate) fn retain_waiting(&mut self, exists: impl Fn(&str) -> bool) {
         for holder in self.held.values_mut() {
             holder.successor.take_if(|pod| !exists(pod.metadata.uid.as_deref().unwrap_or_default()));
         }

@@ -13,7 +13,7 @@ use tokio::sync::Mutex as AsyncMutex;
 
 /// See the module.
 #[derive(Clone, Debug)]
-pub struct Keeper {
+pub(crate) struct Keeper {
     dir: PodDir,
     newest: Arc<Mutex<Arc<Pod>>>,
     /// Held while the disk is waited for; true once nothing may be written any more.
@@ -35,7 +35,7 @@ impl Keeper {
     }
 
     /// Returns when the newest object is on disk, or the Keeper is closed.
-    pub async fn keep_object(self) -> Result<(), PersistError> {
+    pub(crate) async fn keep_object(self) -> Result<(), PersistError> {
         self.beside(|keeper| {
             let pod = keeper.newest.lock().unwrap_or_else(PoisonError::into_inner).clone();
             keeper.dir.save_object(&pod)
@@ -44,12 +44,12 @@ impl Keeper {
     }
 
     /// Returns when the state, as it was written last, is on disk, or the Keeper is closed.
-    pub async fn keep_state(self) -> Result<(), PersistError> {
+    pub(crate) async fn keep_state(self) -> Result<(), PersistError> {
         self.beside(|keeper| keeper.dir.sync_state()).await
     }
 
     /// Waits for what is being written; nothing is written after it.
-    pub async fn close(&self) {
+    pub(crate) async fn close(&self) {
         *self.closed.lock().await = true;
     }
 

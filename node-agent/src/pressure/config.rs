@@ -44,7 +44,7 @@ pub struct EvictionConfig {
 
 impl EvictionConfig {
     /// Checks what involves several flags.
-    pub fn validate(&self) -> Result<(), ConfigError> {
+    pub(crate) fn validate(&self) -> Result<(), ConfigError> {
         match self.soft.keys().find(|signal| !self.soft_grace.contains_key(signal)) {
             Some(signal) => Err(ConfigError::NoGracePeriod(signal.name())),
             None => Ok(()),

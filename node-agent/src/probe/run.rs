@@ -109,7 +109,7 @@ impl From<String> for Failure {
 }
 
 /// Runs one attempt on the container `id`. The outer `Err` is an attempt without a result, which the caller discards.
-pub async fn attempt(
+pub(crate) async fn attempt(
     shim: &Shim,
     id: &str,
     action: &Action,

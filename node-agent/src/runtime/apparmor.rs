@@ -27,7 +27,7 @@ enum Requested {
 ///
 /// # Errors
 /// When the Pod asks for a profile that this node cannot enforce.
-pub fn profile(pod: &Pod, c: &Container) -> Result<Option<String>, String> {
+pub(crate) fn profile(pod: &Pod, c: &Container) -> Result<Option<String>, String> {
     let enabled = fs::read_to_string(ENABLED).is_ok_and(|text| text.starts_with('Y'));
     let loaded = enabled.then(|| fs::read_to_string(LOADED).ok()).flatten();
     requested(pod, c)

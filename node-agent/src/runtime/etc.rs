@@ -30,7 +30,7 @@ pub fn hostname(pod: &Pod) -> String {
 }
 
 /// Refuses a hostname that the kernel would refuse.
-pub fn check_hostname(pod: &Pod) -> Result<(), String> {
+pub(crate) fn check_hostname(pod: &Pod) -> Result<(), String> {
     let name = hostname(pod);
     if name.len() <= HOSTNAME_BYTES_MAX {
         return Ok(());
@@ -99,7 +99,7 @@ fn dns_policy(pod: &Pod) -> &str {
 }
 
 /// Whether the Pod's dnsPolicy asks for the cluster's DNS.
-pub fn uses_cluster_dns(pod: &Pod) -> bool {
+pub(crate) fn uses_cluster_dns(pod: &Pod) -> bool {
     match dns_policy(pod) {
         "ClusterFirst" => !host_network(pod),
         "ClusterFirstWithHostNet" => true,
@@ -109,7 +109,7 @@ pub fn uses_cluster_dns(pod: &Pod) -> bool {
 
 /// `/etc/resolv.conf` from the dnsPolicy, the `node`'s file and dnsConfig. While `cluster_dns` is empty, the
 /// ClusterFirst policies act like Default.
-pub fn resolv_conf(pod: &Pod, node: &str, cluster_dns: &[String]) -> String {
+pub(crate) fn resolv_conf(pod: &Pod, node: &str, cluster_dns: &[String]) -> String {
     let (servers, search, options) = within_limits(wanted_resolv(pod, node, cluster_dns)).0;
     let mut out = String::new();
     if !search.is_empty() {
@@ -258,7 +258,7 @@ pub fn write(dir: &Path, pod: &Pod, pod_ips: &[String], cluster_dns: &[String]) 
 }
 
 /// Writes only hosts, which undoes the containers' edits.
-pub fn write_hosts(dir: &Path, pod: &Pod, pod_ips: &[String]) -> io::Result<()> {
+pub(crate) fn write_hosts(dir: &Path, pod: &Pod, pod_ips: &[String]) -> io::Result<()> {
     let node_hosts = host_network(pod).then(|| fs::read_to_string("/etc/hosts").unwrap_or_default());
     write_changed(&dir.join("hosts"), &hosts(pod, pod_ips, node_hosts.as_deref()))
 }

@@ -13,7 +13,7 @@ use trellis_shim_protocol::{
 
 /// Serves in the shim's folder `dir` as long as the test runs; each connection has a thread, so that
 /// an answer may wait.
-pub fn serve(dir: &Path, answer: impl Fn(&Request) -> Reply + Send + Sync + 'static) {
+pub(crate) fn serve(dir: &Path, answer: impl Fn(&Request) -> Reply + Send + Sync + 'static) {
     std::fs::create_dir_all(dir).unwrap();
     let listener = UnixListener::bind(dir.join(SOCKET)).unwrap();
     let answer = Arc::new(answer);
@@ -38,6 +38,6 @@ pub fn serve(dir: &Path, answer: impl Fn(&Request) -> Reply + Send + Sync + 'sta
     });
 }
 
-pub fn hello() -> Reply {
+pub(crate) fn hello() -> Reply {
     Reply::Hello { version: VERSION, shim: String::new(), pod_uid: String::new() }
 }

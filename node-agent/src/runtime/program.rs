@@ -43,7 +43,7 @@ impl ShimProgram {
     /// A sealed copy of the program as it is now. `None`, with a word in the log, where this machine
     /// allows none (`vm.memfd_noexec` 2) or the program cannot be read: it is executed from its file
     /// then, and whatever is wrong with that is told there. Blocking.
-    pub fn sealed(&self) -> Option<Arc<OwnedFd>> {
+    pub(crate) fn sealed(&self) -> Option<Arc<OwnedFd>> {
         match self.copied() {
             Ok(fd) => Some(fd),
             Err(error) => {

@@ -26,9 +26,9 @@ use trellis_shim_protocol::{
 };
 
 /// Label of a container that holds its name in the Pod.
-pub const LABEL_NAME: &str = "trellis.container";
+pub(crate) const LABEL_NAME: &str = "trellis.container";
 /// Label of a container that holds which start of it this is.
-pub const LABEL_ATTEMPT: &str = "trellis.attempt";
+pub(crate) const LABEL_ATTEMPT: &str = "trellis.attempt";
 /// Label: the signal's number.
 const LABEL_STOP_SIGNAL: &str = "trellis.stop-signal";
 
@@ -67,12 +67,12 @@ pub enum ShimError {
 
 impl ShimError {
     /// No shim runs behind the socket.
-    pub fn is_gone(&self) -> bool {
+    pub(crate) fn is_gone(&self) -> bool {
         matches!(self, Self::Client(e) if e.is_gone())
     }
 
     /// The shim lives, and no version of the protocol is common.
-    pub fn is_other_version(&self) -> bool {
+    pub(crate) fn is_other_version(&self) -> bool {
         matches!(self, Self::Client(ClientError::OtherVersion { .. }))
     }
 }
@@ -90,12 +90,16 @@ impl Shim {
     }
 
     /// What it has written down, for whoever finds it dead.
-    pub fn state_file(&self) -> PathBuf {
+    pub(crate) fn state_file(&self) -> PathBuf {
         self.socket.with_file_name(trellis_shim_protocol::STATE)
     }
 
     /// Starts one. With `ids`, the Pod gets a user namespace.
-    pub async fn launch(program: &ShimProgram, config: SandboxConfig, ids: Option<IdRange>) -> Result<Self, ShimError> {
+    pub(crate) async fn launch(
+        program: &ShimProgram,
+        config: SandboxConfig,
+        ids: Option<IdRange>,
+    ) -> Result<Self, ShimError> {
         let shim = Self { socket: config.socket() };
         let program = program.clone();
         let started = tokio::task::spawn_blocking(move || {
@@ -126,7 +130,7 @@ impl Shim {
     }
 
     /// Makes a container and lets it run.
-    pub async fn create_and_start(&self, create: CreateContainer) -> Result<ContainerState, ShimError> {
+    pub(crate) async fn create_and_start(&self, create: CreateContainer) -> Result<ContainerState, ShimError> {
         let socket = self.socket.clone();
         let started = tokio::task::spawn_blocking(move || -> Result<_, ShimError> {
             let (id, shared) = (create.id.clone(), propagation::requested(&create)?);
@@ -148,7 +152,7 @@ impl Shim {
     }
 
     /// Has all containers killed at `deadline`, unless this is called again before.
-    pub async fn set_stop_deadline(&self, deadline: Instant) -> Result<(), ShimError> {
+    pub(crate) async fn set_stop_deadline(&self, deadline: Instant) -> Result<(), ShimError> {
         self.run(move |c| {
             let left = deadline.saturating_duration_since(Instant::now());
             c.set_stop_deadline(Some(u64::try_from(left.as_millis()).unwrap_or(0)))
@@ -177,7 +181,7 @@ impl Shim {
     }
 
     /// Runs a process on a terminal.
-    pub async fn exec_tty(&self, exec: Exec) -> Result<(u64, OwnedFd), ShimError> {
+    pub(crate) async fn exec_tty(&self, exec: Exec) -> Result<(u64, OwnedFd), ShimError> {
         self.run(move |c| c.exec_tty(exec)).await
     }
 
@@ -187,12 +191,12 @@ impl Shim {
     }
 
     /// Asks for a container's exit now, so that the answer arrives even if the container is deleted soon after.
-    pub async fn subscribe_to_exit(&self, id: String) -> Result<Stream, ShimError> {
+    pub(crate) async fn subscribe_to_exit(&self, id: String) -> Result<Stream, ShimError> {
         self.open(&Request::Wait { id }).await
     }
 
     /// Signals an exec'd process.
-    pub async fn signal_exec(&self, exec_id: u64, signal: i32) -> Result<(), ShimError> {
+    pub(crate) async fn signal_exec(&self, exec_id: u64, signal: i32) -> Result<(), ShimError> {
         self.run(move |c| c.signal_exec(exec_id, signal)).await
     }
 
@@ -207,7 +211,7 @@ impl Shim {
     }
 
     /// Awaits the end of an exec'd process without occupying a thread.
-    pub async fn wait_exec(&self, exec_id: u64) -> Result<Exit, ShimError> {
+    pub(crate) async fn wait_exec(&self, exec_id: u64) -> Result<Exit, ShimError> {
         self.open(&Request::WaitExec { exec_id }).await?.exit().await
     }
 
@@ -281,7 +285,7 @@ impl Stream {
     }
 
     /// The next event; `None` when the shim is gone.
-    pub async fn next_event(&mut self) -> Result<Option<Event>, ShimError> {
+    pub(crate) async fn next_event(&mut self) -> Result<Option<Event>, ShimError> {
         match self.next().await? {
             Some(Reply::Event(event)) => Ok(Some(event)),
             Some(Reply::Error { code, message }) => Err(ClientError::Refused { code, message }.into()),
@@ -296,7 +300,7 @@ impl Stream {
 }
 
 /// A shim's moment as wall time.
-pub fn wall(at: Moment) -> Timestamp {
+pub(crate) fn wall(at: Moment) -> Timestamp {
     Timestamp::from_nanosecond(i128::from(at.wall_nanos)).unwrap_or(Timestamp::UNIX_EPOCH)
 }
 
@@ -319,7 +323,7 @@ pub fn labels(state: &ContainerState) -> Option<(String, u32)> {
 }
 
 /// Labels for a new container; by `stop_signal` it is asked to end when the agent is not there to know.
-pub fn make_labels(name: &str, attempt: u32, stop_signal: i32) -> BTreeMap<String, String> {
+pub(crate) fn make_labels(name: &str, attempt: u32, stop_signal: i32) -> BTreeMap<String, String> {
     let (attempt, signal) = (attempt.to_string(), stop_signal.to_string());
     [(LABEL_NAME, name.to_owned()), (LABEL_ATTEMPT, attempt), (LABEL_STOP_SIGNAL, signal)]
         .map(|(label, value)| (label.to_owned(), value))
@@ -327,7 +331,7 @@ pub fn make_labels(name: &str, attempt: u32, stop_signal: i32) -> BTreeMap<Strin
 }
 
 /// By which signal it is asked to end.
-pub fn stop_signal(state: &ContainerState) -> i32 {
+pub(crate) fn stop_signal(state: &ContainerState) -> i32 {
     let label = state.labels.get(LABEL_STOP_SIGNAL).and_then(|signal| signal.parse().ok());
     label.unwrap_or(rustix::process::Signal::TERM.as_raw())
 }

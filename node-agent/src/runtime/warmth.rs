@@ -54,7 +54,7 @@ impl Warmth {
     }
 
     /// A step of a Pod's start begins.
-    pub fn expect_start(&self) {
+    pub(crate) fn expect_start(&self) {
         *self.0.until.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now() + STEP);
         self.0.bell.notify_one();
     }

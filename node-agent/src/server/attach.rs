@@ -33,7 +33,7 @@ struct Mode {
 }
 
 /// Attaches, and forwards the streams in a task.
-pub async fn begin(service: &Service, mut input: Streaming<ExecInput>, tx: Tx) -> Result<(), Status> {
+pub(crate) async fn begin(service: &Service, mut input: Streaming<ExecInput>, tx: Tx) -> Result<(), Status> {
     let start = read_start(&mut input).await?;
     let view = service.pod(&start.namespace, &start.pod)?;
     let found = container(&view, &start.container)?;

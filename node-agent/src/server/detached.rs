@@ -14,7 +14,7 @@ pub(super) struct DetachedCommands(Arc<Mutex<HashMap<String, Weak<Semaphore>>>>)
 
 impl DetachedCommands {
     /// `None` if the Pod is at its limit.
-    pub fn admit(&self, uid: &str) -> Option<OwnedSemaphorePermit> {
+    pub(crate) fn admit(&self, uid: &str) -> Option<OwnedSemaphorePermit> {
         let mut pods = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         pods.retain(|_, slots| slots.strong_count() > 0);
         let slots = pods.get(uid).and_then(Weak::upgrade).unwrap_or_else(|| Arc::new(Semaphore::new(MAX_PER_POD)));

@@ -39,7 +39,7 @@ const TERMINAL_EOF: [u8; 1] = [4];
 type Tx = Sender<Result<ExecOutput, Status>>;
 
 /// Starts the process; the rest happens in tasks.
-pub async fn begin(service: &Service, mut input: Streaming<ExecInput>, tx: Tx) -> Result<(), Status> {
+pub(crate) async fn begin(service: &Service, mut input: Streaming<ExecInput>, tx: Tx) -> Result<(), Status> {
     let start = read_start(&mut input).await?;
     if start.command.is_empty() {
         return Err(Status::invalid_argument("a command must be given"));

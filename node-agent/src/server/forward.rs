@@ -23,7 +23,7 @@ const START_WITHIN: Duration = Duration::from_secs(10);
 
 /// Opens the connection and carries both directions until both are finished. Without `loopback`, only the Pod's
 /// addresses are tried.
-pub async fn begin(
+pub(crate) async fn begin(
     service: &Service,
     mut input: Streaming<PortForwardData>,
     loopback: bool,

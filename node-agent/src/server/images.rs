@@ -23,7 +23,7 @@ fn folder(data_dir: &Path) -> PathBuf {
 }
 
 /// Removes what an agent that ended in the middle of an import has left. Before the first import.
-pub async fn tidy(data_dir: &Path) {
+pub(crate) async fn tidy(data_dir: &Path) {
     let dir = folder(data_dir);
     let unfinished = dir.clone();
     match tokio::task::spawn_blocking(move || trellis_sandbox::remove_tree(&unfinished)).await {
@@ -151,7 +151,10 @@ fn complete_id<'a>(ids: impl Iterator<Item = &'a str>, prefix: &str) -> Result<O
 }
 
 /// Removes the images that neither a Pod of this node nor the request refers to.
-pub async fn prune(ctx: &Arc<Context>, request: api::PruneImagesRequest) -> Result<api::PruneImagesReply, Status> {
+pub(crate) async fn prune(
+    ctx: &Arc<Context>,
+    request: api::PruneImagesRequest,
+) -> Result<api::PruneImagesReply, Status> {
     let own = Arc::clone(ctx);
     let pruned = tokio::task::spawn_blocking(move || {
         let (store, as_of) = (&own.images, Instant::now());

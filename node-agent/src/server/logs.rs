@@ -32,7 +32,7 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 type Tx = Sender<Result<LogChunk, Status>>;
 
 /// One reader.
-pub struct Task {
+pub(crate) struct Task {
     ctx: Arc<Context>,
     uid: String,
     container: String,

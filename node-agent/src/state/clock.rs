@@ -30,7 +30,7 @@ impl Clock {
     }
 
     /// A monotonic time as tokio wants it; one that was over before this agent began is its beginning.
-    pub fn instant(&self, at: Duration) -> Instant {
+    pub(crate) fn instant(&self, at: Duration) -> Instant {
         self.started + at.saturating_sub(self.reading).min(WAIT_MAX)
     }
 }

@@ -235,7 +235,7 @@ pub(crate) fn publish(data_dir: &Path, log_dir: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// One of them cannot be unmounted.
-pub fn unpublish(data_dir: &Path, log_dir: &Path) -> io::Result<()> {
+pub(crate) fn unpublish(data_dir: &Path, log_dir: &Path) -> io::Result<()> {
     for name in [PODS, CONTAINERS] {
         let target = log_dir.join(name);
         if is_same_directory(&data_dir.join("logs").join(name), &target) {

@@ -92,14 +92,14 @@ impl Default for PodMetrics {
 }
 
 impl PodMetrics {
-    pub fn record_operation(&self, operation: Operation, began: Instant, failed: bool) {
+    pub(crate) fn record_operation(&self, operation: Operation, began: Instant, failed: bool) {
         let labels = operation.labels();
         self.operations.get_or_create(&labels).inc();
         self.operation_errors.get_or_create(&labels).inc_by(failed.into());
         self.operation_durations.get_or_create(&labels).observe(began.elapsed().as_secs_f64());
     }
 
-    pub fn record_user_namespaced(&self, operation: Operation, failed: bool) {
+    pub(crate) fn record_user_namespaced(&self, operation: Operation, failed: bool) {
         if matches!(operation, Operation::RunSandbox) {
             self.user_namespaced.inc();
         }
@@ -108,16 +108,16 @@ impl PodMetrics {
         }
     }
 
-    pub fn record_mount(&self, began: Instant, failed: bool) {
+    pub(crate) fn record_mount(&self, began: Instant, failed: bool) {
         self.mount_errors.get_or_create(&[MOUNT]).inc_by(failed.into());
         self.mount_durations.get_or_create(&mount_labels(failed)).observe(began.elapsed().as_secs_f64());
     }
 
-    pub fn record_step(&self, duration: Duration) {
+    pub(crate) fn record_step(&self, duration: Duration) {
         self.step_durations.get_or_create(&SYNC).observe(duration.as_secs_f64());
     }
 
-    pub fn record_pod_start(&self, duration: Duration) {
+    pub(crate) fn record_pod_start(&self, duration: Duration) {
         self.start_durations.observe(duration.as_secs_f64());
     }
 

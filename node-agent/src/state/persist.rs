@@ -60,7 +60,7 @@ impl PodDir {
 
     /// Removes the logs of a container's runs before the one that precedes `attempt`: `logs` reads
     /// the present run's and, with --previous, the one before it; as in Kubernetes nobody asks for more.
-    pub fn prune_logs(&self, container: &str, attempt: u32) -> Result<(), PersistError> {
+    pub(crate) fn prune_logs(&self, container: &str, attempt: u32) -> Result<(), PersistError> {
         let folder = self.logs().join(container);
         let entries = match fs::read_dir(&folder) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -88,7 +88,7 @@ impl PodDir {
     }
 
     /// What its shim knew when the machine was shut down: the shim's own file does not survive that.
-    pub fn shim_state(&self) -> PathBuf {
+    pub(crate) fn shim_state(&self) -> PathBuf {
         self.0.join("shim.json")
     }
 
@@ -99,7 +99,7 @@ impl PodDir {
 
     /// Writes the machine's state. What a power cut takes of it is lost with the containers it
     /// speaks of, except how a Pod ended: see [`PodDir::sync_state`].
-    pub fn save_state(&self, machine: &Machine) -> Result<(), PersistError> {
+    pub(crate) fn save_state(&self, machine: &Machine) -> Result<(), PersistError> {
         match machine.snapshot() {
             Some(s) => write_json(&self.state(), s).or_else(|error| self.save_on_full_disk(s, error)),
             None => Ok(()),
@@ -115,7 +115,7 @@ impl PodDir {
     }
 
     /// When this returns, the state that was written last is on disk. Waits for the disk.
-    pub fn sync_state(&self) -> Result<(), PersistError> {
+    pub(crate) fn sync_state(&self) -> Result<(), PersistError> {
         self.sync(self.state())
     }
 
@@ -128,12 +128,12 @@ impl PodDir {
     }
 
     /// Writes the object, so that others find it; not durably.
-    pub fn write_object(&self, pod: &Pod) -> Result<(), PersistError> {
+    pub(crate) fn write_object(&self, pod: &Pod) -> Result<(), PersistError> {
         write_json_with_mode(&self.object(), pod, 0o600)
     }
 
     /// Writes the object; when this returns it is on disk. Waits for the disk.
-    pub fn save_object(&self, pod: &Pod) -> Result<(), PersistError> {
+    pub(crate) fn save_object(&self, pod: &Pod) -> Result<(), PersistError> {
         let path = self.object();
         let fail = |source| PersistError { path: path.clone(), source };
         let json = serde_json::to_vec(pod).map_err(|error| fail(error.into()))?;
@@ -157,7 +157,7 @@ pub enum Kept<T> {
 }
 
 /// Reads a file that may not be there.
-pub fn read_kept<T: DeserializeOwned>(path: &Path) -> Kept<T> {
+pub(crate) fn read_kept<T: DeserializeOwned>(path: &Path) -> Kept<T> {
     match fs::read(path) {
         Ok(bytes) if bytes.is_empty() => Kept::Broken("it is empty".to_owned()),
         Ok(bytes) => match serde_json::from_slice(&bytes) {
@@ -171,7 +171,7 @@ pub fn read_kept<T: DeserializeOwned>(path: &Path) -> Kept<T> {
 
 /// The same where a broken file counts as none, loudly: it is better to start a Pod afresh than
 /// never.
-pub fn read_json<T: DeserializeOwned>(path: &Path) -> Option<T> {
+pub(crate) fn read_json<T: DeserializeOwned>(path: &Path) -> Option<T> {
     match read_kept(path) {
         Kept::Whole(value) => Some(value),
         Kept::Missing => None,
@@ -200,7 +200,7 @@ fn write_json_with_mode<T: Serialize>(path: &Path, value: &T, mode: u32) -> Resu
 }
 
 /// The uids that have a folder below `<data>/pods`.
-pub fn known_uids(data: &Path) -> Vec<String> {
+pub(crate) fn known_uids(data: &Path) -> Vec<String> {
     entry_names(&data.join("pods")).into_iter().collect()
 }
 

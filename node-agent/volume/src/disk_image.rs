@@ -76,7 +76,7 @@ impl DiskImage {
         fs::write(reserve, (clusters / 2).to_string())
     }
 
-    pub fn is_mounted(&self) -> bool {
+    pub(crate) fn is_mounted(&self) -> bool {
         is_mount_point(&self.mount_point).unwrap_or(false)
     }
 
@@ -104,7 +104,7 @@ impl DiskImage {
 
     /// Whether the mounted file system has stopped after an I/O error, as when the node's disk was full. The mount's
     /// flags do not show that on every kernel, so this tries a write.
-    pub fn has_failed(&self) -> bool {
+    pub(crate) fn has_failed(&self) -> bool {
         let touch = || File::open(&self.mount_point)?.set_modified(SystemTime::now());
         self.is_mounted() && touch().is_err()
     }
@@ -117,20 +117,20 @@ impl DiskImage {
 
     /// Whether the file system has yet to grow to `bytes`. The image is extended first, so a marker file tells an
     /// unfinished expansion from a finished one.
-    pub fn is_smaller_than(&self, bytes: u64) -> Result<bool, StoreError> {
+    pub(crate) fn is_smaller_than(&self, bytes: u64) -> Result<bool, StoreError> {
         let length = fs::metadata(&self.file).map_err(io_error("read", &self.file))?.len();
         Ok(length < image_bytes(bytes) || self.growing_marker.exists())
     }
 
     /// Needs `CAP_SYS_RESOURCE`.
-    pub fn grow_online(&self, bytes: u64) -> Result<(), StoreError> {
+    pub(crate) fn grow_online(&self, bytes: u64) -> Result<(), StoreError> {
         self.extend_file(bytes)?;
         ext4_image::grow_mounted(&self.file, &self.mount_point)?;
         remove_record(&self.growing_marker)
     }
 
     /// No Pod may be using the volume. Leaves it unmounted.
-    pub fn grow_offline(&self, bytes: u64) -> Result<(), StoreError> {
+    pub(crate) fn grow_offline(&self, bytes: u64) -> Result<(), StoreError> {
         self.check()?;
         self.extend_file(bytes)?;
         self.run("resize2fs", &[], 0)?;

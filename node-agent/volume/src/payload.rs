@@ -24,7 +24,7 @@ pub struct File {
 pub type Payload = BTreeMap<String, File>;
 
 /// Whether the agent writes the volume's files from objects of the API.
-pub fn is_payload(volume: &Volume) -> bool {
+pub(crate) fn is_payload(volume: &Volume) -> bool {
     volume.config_map.is_some()
         || volume.secret.is_some()
         || volume.projected.is_some()

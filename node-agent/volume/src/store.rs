@@ -30,7 +30,7 @@ use trellis_model::names::check_dns1123_subdomain;
 use trellis_model::storage::{self, AGENT_DATA_DIRECTORY, LOCAL_DIRECTORY, node_path};
 use trellis_sandbox::{SandboxError, mounts};
 
-pub use self::dispose::Scratch;
+pub(crate) use self::dispose::Scratch;
 pub(crate) use self::dispose::{Disposal, Holder, Pool, PoolFile, Removal, StaleCopy, remove_record};
 use self::locks::PathLock;
 pub use self::locks::Pin;
@@ -115,7 +115,7 @@ pub struct Staging {
 
 /// The outcome of [`Location::grow`].
 #[derive(Debug)]
-pub enum Growth {
+pub(crate) enum Growth {
     /// The volume has its full size.
     Done,
     /// It is in use and cannot grow while mounted, for this reason.
@@ -207,7 +207,7 @@ impl Location {
     }
 
     /// Whether the store may create, replace and delete it.
-    pub fn is_managed(&self) -> bool {
+    pub(crate) fn is_managed(&self) -> bool {
         self.name.is_some()
     }
 
@@ -228,7 +228,7 @@ impl Location {
     }
 
     /// Like [`Self::open`], for a reader without a Pod. The volume stays mounted until the guard is dropped.
-    pub fn open_pinned(&self) -> Result<(PathBuf, Pin), StoreError> {
+    pub(crate) fn open_pinned(&self) -> Result<(PathBuf, Pin), StoreError> {
         let _lock = self.lock();
         let directory = self.open_locked()?;
         Ok((directory, Pin::new(&self.path)))
@@ -271,7 +271,7 @@ impl Location {
     }
 
     /// Grows a size-limited volume to its capacity: while mounted if the kernel allows it, or else while unused.
-    pub fn grow(&self) -> Result<Growth, StoreError> {
+    pub(crate) fn grow(&self) -> Result<Growth, StoreError> {
         let _lock = self.lock();
         let Some((image, bytes)) = self.image().zip(self.limit_bytes) else { return Ok(Growth::Done) };
         if !image.is_smaller_than(bytes)? {

@@ -10,7 +10,7 @@ pub fn expand(text: &str, env: &[(String, String)]) -> String {
 ///
 /// # Errors
 /// The name of the first that is unknown or empty.
-pub fn expand_whole(text: &str, env: &[(String, String)]) -> Result<String, String> {
+pub(crate) fn expand_whole(text: &str, env: &[(String, String)]) -> Result<String, String> {
     let mut lacking = None;
     let expanded = expand_noting(text, env, |name| {
         lacking.get_or_insert_with(|| name.to_owned());

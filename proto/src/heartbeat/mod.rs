@@ -19,7 +19,7 @@ use pace::Backoff;
 use session::End;
 
 /// Offered besides `h2` by a connection that carries heartbeats.
-pub const ALPN: &[u8] = b"trellis-heartbeat";
+pub(crate) const ALPN: &[u8] = b"trellis-heartbeat";
 /// The most Pods that one heartbeat asks about.
 pub const MAX_FENCED_PODS: usize = 1024;
 /// The most heartbeats of one stream that may wait for a confirmation.

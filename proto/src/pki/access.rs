@@ -16,7 +16,7 @@ use super::{
 use crate::identity::Identity;
 
 /// Subject organization of users. Releases that predate RBAC refuse it.
-pub const USERS: &str = "trellis:users";
+pub(crate) const USERS: &str = "trellis:users";
 const MAX_NAME_BYTES: usize = 64;
 const MAX_GROUPS: usize = 32;
 const RESERVED_PREFIXES: [&str; 2] = ["system:", "trellis:"];

@@ -100,7 +100,7 @@ impl Connection {
         Err(io::Error::other(format!("cannot connect to {host} at any of {addresses:?}")))
     }
 
-    pub fn with_reply_timeout(self, timeout: Duration) -> io::Result<Self> {
+    pub(crate) fn with_reply_timeout(self, timeout: Duration) -> io::Result<Self> {
         self.0.get_ref().set_read_timeout(Some(timeout))?;
         Ok(self)
     }

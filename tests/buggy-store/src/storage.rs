@@ -120,11 +120,11 @@ impl Storage {
         position.index <= self.snapshot.last.index || self.position(position.index) == position
     }
 
-    pub fn entries_after(&self, index: usize) -> &[Entry] {
+    pub(crate) fn entries_after(&self, index: usize) -> &[Entry] {
         &self.entries[self.count_through(index)..]
     }
 
-    pub fn values_after(&self, index: usize) -> impl Iterator<Item = u32> {
+    pub(crate) fn values_after(&self, index: usize) -> impl Iterator<Item = u32> {
         self.entries_after(index).iter().filter_map(|entry| entry.value)
     }
 
@@ -139,7 +139,7 @@ impl Storage {
         if self.config.has(Bug::AckBeforeSync) { Ok(()) } else { faulty_sync::sync(log, self.config.bug) }
     }
 
-    pub fn truncate_after(&mut self, index: usize) -> io::Result<()> {
+    pub(crate) fn truncate_after(&mut self, index: usize) -> io::Result<()> {
         if index >= self.last().index {
             return Ok(());
         }
@@ -147,13 +147,13 @@ impl Storage {
         self.rewrite_log()
     }
 
-    pub fn save_vote(&mut self, vote: Vote) -> io::Result<()> {
+    pub(crate) fn save_vote(&mut self, vote: Vote) -> io::Result<()> {
         self.vote = vote;
         self.replace("vote", &serde_json::to_string(&vote)?)
     }
 
     /// Also drops the entries that the snapshot covers.
-    pub fn save_snapshot(&mut self, snapshot: Snapshot) -> io::Result<()> {
+    pub(crate) fn save_snapshot(&mut self, snapshot: Snapshot) -> io::Result<()> {
         let text = serde_json::to_string(&snapshot)?;
         if self.config.has(Bug::SnapshotNotSynced) {
             // A new file, because ext4 flushes one that is replaced by a rename or a truncation.

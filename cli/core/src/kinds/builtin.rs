@@ -88,7 +88,7 @@ pub fn check(kind: Kind, object: &Value, validate: Validate) -> Result<(), Strin
 }
 
 /// The error for `unknown field "…"` problems under `--validate=strict`.
-pub fn strict_error(kind: Kind, object: &Value, problems: &[String]) -> String {
+pub(crate) fn strict_error(kind: Kind, object: &Value, problems: &[String]) -> String {
     let (name, problems) = (identity(object).1, problems.join(", "));
     format!("{kind} {name:?}: strict decoding error: {problems} (use --validate=warn to send it anyway)")
 }

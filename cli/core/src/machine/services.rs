@@ -9,7 +9,8 @@ use crate::error::CliError;
 /// All services.
 pub const TARGET: &str = "trellis.target";
 /// Those that stop with a reset, the last started first.
-pub const UNITS: &[&str] = &["trellis-node-agent.service", "trellis-control-plane.service", "trellis-netd.service"];
+pub(crate) const UNITS: &[&str] =
+    &["trellis-node-agent.service", "trellis-control-plane.service", "trellis-netd.service"];
 /// Where the agent's unit has it make the Pods' cgroups.
 pub const POD_CGROUP: &str = "/trellis.slice/trellis-pods.slice";
 /// Where the units look for their configuration.

@@ -11,7 +11,7 @@ use super::networks::{Network, anyone};
 use super::ports::Needed;
 
 /// netd's DNS server, to which the cluster's DNS address is redirected.
-pub const DNS_PORT: u16 = trellis_proto::ports::DNS_SERVER;
+pub(crate) const DNS_PORT: u16 = trellis_proto::ports::DNS_SERVER;
 
 /// One of the user's rules.
 #[derive(Debug)]
@@ -51,7 +51,7 @@ pub struct Missing {
 
 /// The default policies and rules of an active ufw, for one family.
 #[derive(Debug)]
-pub struct Ufw {
+pub(crate) struct Ufw {
     accepts_incoming: bool,
     accepts_routed: bool,
     rules: Vec<Rule>,
@@ -143,7 +143,7 @@ fn has_setting(settings: &str, name: &str, wanted: &str) -> bool {
 }
 
 /// The arguments of `ufw` that let Pods reach the DNS server.
-pub fn dns_rule(pods: Ipv4Network) -> String {
+pub(crate) fn dns_rule(pods: Ipv4Network) -> String {
     format!("allow from {pods} to any port {DNS_PORT}")
 }
 

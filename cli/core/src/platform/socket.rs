@@ -8,7 +8,7 @@ pub use tokio::net::{TcpListener as UnixListener, TcpStream as UnixStream};
 #[cfg(unix)]
 pub use tokio::net::{UnixListener, UnixStream};
 
-pub fn is_listening(path: &Path) -> bool {
+pub(crate) fn is_listening(path: &Path) -> bool {
     cfg_select! {
         unix => std::os::unix::net::UnixStream::connect(path).is_ok(),
         windows => false,

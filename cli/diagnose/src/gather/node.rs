@@ -24,7 +24,7 @@ impl Inspect {
         Self { namespace: pod.namespace().into(), pod: pod.name().into(), paths: Vec::new() }
     }
 
-    pub fn with_paths(self, container: &str, paths: impl Iterator<Item = String>) -> Self {
+    pub(crate) fn with_paths(self, container: &str, paths: impl Iterator<Item = String>) -> Self {
         Self { paths: paths.map(|path| PathQuery { container: container.into(), path }).collect(), ..self }
     }
 }

@@ -32,7 +32,7 @@ pub(super) struct Sources {
 }
 
 impl Sources {
-    pub fn nothing_wrong() -> Self {
+    pub(crate) fn nothing_wrong() -> Self {
         Self {
             test_write: Ok(Vec::new()),
             certificates: Ok(ControlPlane::default()),

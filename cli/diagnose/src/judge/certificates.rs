@@ -74,7 +74,7 @@ fn validity(listed: &CertificateValidity) -> Validity {
 
 impl ControlPlane {
     /// A CA that has expired or soon will.
-    pub fn of_authorities(&self, now: Timestamp) -> impl Iterator<Item = Finding> {
+    pub(crate) fn of_authorities(&self, now: Timestamp) -> impl Iterator<Item = Finding> {
         self.0.authorities.iter().filter_map(move |ca| {
             let (reason, when) = expiry(validity(ca), CA_NOTICE_SECONDS, now)?;
             let fix = "run `trellis cluster rotate ca`. kubectl and Pods do not trust a CA that has expired";

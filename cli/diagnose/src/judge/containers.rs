@@ -189,7 +189,7 @@ impl<'a> Suspect<'a> {
     }
 
     /// A cause that the log points to, and that the Pod's spec or its node confirms.
-    pub fn logged_cause(&self) -> Option<Finding> {
+    pub(crate) fn logged_cause(&self) -> Option<Finding> {
         let found =
             environment::from_log(self).or_else(|| privileges::no_token(self)).or_else(|| mounts::wrong_sub_path(self));
         let found = found.or_else(|| exhaustion::examine(self));

@@ -57,7 +57,7 @@ impl<'a> ServicePort<'a> {
     }
 
     /// `None` if the target is a name that the Pod does not have.
-    pub fn target_in(self, pod: &PodView) -> Option<u16> {
+    pub(crate) fn target_in(self, pod: &PodView) -> Option<u16> {
         match self.target {
             Some(IntOrString::String(name)) => pod.port_named(name, self.protocol),
             Some(IntOrString::Int(number)) => u16::try_from(*number).ok(),

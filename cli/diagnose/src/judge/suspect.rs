@@ -74,11 +74,11 @@ impl<'a> Suspect<'a> {
         items(&self.spec.command).chain(items(&self.spec.args)).map(String::as_str).collect()
     }
 
-    pub fn is_init(&self) -> bool {
+    pub(crate) fn is_init(&self) -> bool {
         items(&self.pod.spec().init_containers).any(|init| init.name == self.name)
     }
 
-    pub fn running_since(&self) -> Option<Timestamp> {
+    pub(crate) fn running_since(&self) -> Option<Timestamp> {
         Some(self.status.state.as_ref()?.running.as_ref()?.started_at.as_ref()?.0)
     }
 

@@ -65,7 +65,7 @@ impl<A: Bound> fmt::Display for End<A> {
 }
 
 /// Splits all IPv4 addresses into ranges that no `ipBlock` of these worlds divides.
-pub fn address_ranges(worlds: &[&World]) -> Vec<Range> {
+pub(crate) fn address_ranges(worlds: &[&World]) -> Vec<Range> {
     let ranges = split(worlds, IpFamily::V4, u32::MAX.into());
     ranges.into_iter().filter_map(|(first, last)| Some((first.try_into().ok()?, last.try_into().ok()?))).collect()
 }

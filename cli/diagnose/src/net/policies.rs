@@ -148,7 +148,7 @@ impl Policies {
 }
 
 /// The ports that compiled rules allow with the peers that `matches` accepts.
-pub fn allowed_ports(rules: &Rules, matches: impl Fn(&Peers) -> bool) -> Ports {
+pub(crate) fn allowed_ports(rules: &Rules, matches: impl Fn(&Peers) -> bool) -> Ports {
     let allows: Vec<_> = rules.allow.iter().filter(|allow| matches(&allow.peers)).collect();
     if !rules.isolated || allows.iter().any(|allow| allow.ports.is_empty()) {
         return Ports::all();

@@ -66,7 +66,7 @@ impl Prune {
     }
 
     /// Limits the search to the Namespaces of these manifests.
-    pub fn within(mut self, manifests: &[Manifest]) -> Self {
+    pub(crate) fn within(mut self, manifests: &[Manifest]) -> Self {
         let namespaced = manifests.iter().filter(|manifest| manifest.kind.namespaced());
         self.namespaces = namespaced.map(|manifest| identity(&manifest.object).0.to_owned()).collect();
         self
@@ -82,7 +82,7 @@ impl Prune {
             && !self.applied.contains(&key(kind, object))
     }
 
-    pub async fn run(&self, session: &Session, options: &Options) -> Result<(), CliError> {
+    pub(crate) async fn run(&self, session: &Session, options: &Options) -> Result<(), CliError> {
         let mut printer = Printer::new(options.output, options.dry_run);
         for &kind in &self.kinds {
             let scopes =

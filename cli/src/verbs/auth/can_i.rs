@@ -10,7 +10,7 @@ use crate::output::{self, table};
 use crate::session::Session;
 
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// Such as get, list, create, patch or delete; * for all
     #[arg(required_unless_present = "list")]
     verb: Option<String>,
@@ -33,7 +33,7 @@ pub struct Args {
     subject: Subject,
 }
 
-pub async fn run(session: &Session, args: &Args) -> Result<(), CliError> {
+pub(crate) async fn run(session: &Session, args: &Args) -> Result<(), CliError> {
     let (Some(verb), Some(resource)) = (&args.verb, &args.resource) else {
         let spec = json!({"namespace": session.namespace});
         let review = args.subject.review(session, "SelfSubjectRulesReview", spec).await?;

@@ -14,7 +14,7 @@ use crate::global::Global;
 use crate::session::Session;
 
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// Name of the user, for the subjects of bindings
     name: String,
     /// A group of the user (repeatable)
@@ -34,7 +34,7 @@ pub struct Args {
     overwrite: bool,
 }
 
-pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
+pub(crate) async fn run(global: &Global, args: Args) -> Result<(), CliError> {
     let user = UserSubject { name: args.name, groups: args.groups };
     user.validate().map_err(|error| CliError::Usage(error.to_string()))?;
     let session = Session::open(global);

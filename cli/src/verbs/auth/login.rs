@@ -21,7 +21,7 @@ use crate::{kubeconfig, output};
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// URL of the provider; without it, the context's last login is repeated
     #[arg(long, value_name = "URL", requires = "client_id")]
     issuer_url: Option<String>,
@@ -141,7 +141,7 @@ fn check_replaceable(all: &Contexts, name: &str, new: &ClusterContext) -> Result
 }
 
 /// Stores nothing unless the cluster accepts the token.
-pub async fn run(global: &Global, args: &Args) -> Result<(), CliError> {
+pub(crate) async fn run(global: &Global, args: &Args) -> Result<(), CliError> {
     let path = global.config.clone().unwrap_or_else(Contexts::default_path);
     let (name, mut context) = args.context(global, &path)?;
     let login = args.login(global)?;

@@ -18,7 +18,7 @@ use crate::output::{self, Format, table};
 use crate::session::Session;
 use crate::yaml;
 
-pub const EXAMPLES: &str = "Examples:
+pub(crate) const EXAMPLES: &str = "Examples:
   trellis auth can-i create deployments -n staging
   trellis auth can-i get pods --subresource=log --as=jane
   trellis auth can-i --list --as=system:serviceaccount:default:app
@@ -32,7 +32,7 @@ pub const EXAMPLES: &str = "Examples:
   trellis auth revoke-user jane";
 
 #[derive(clap::Subcommand, Debug)]
-pub enum Action {
+pub(crate) enum Action {
     /// Check whether an action is allowed; exits with 1 if it is not
     CanI(can_i::Args),
     /// Print your user name and groups
@@ -57,7 +57,7 @@ pub enum Action {
 
 /// Whom to impersonate.
 #[derive(clap::Args, Debug, Default)]
-pub struct Subject {
+pub(crate) struct Subject {
     /// Ask as this user; a ServiceAccount is system:serviceaccount:NAMESPACE:NAME
     #[arg(long = "as", value_name = "USER")]
     user: Option<String>,
@@ -114,7 +114,7 @@ fn user_table(user: &Value) -> String {
 }
 
 /// Runs the subcommand.
-pub async fn run(global: &Global, action: Action) -> Result<(), CliError> {
+pub(crate) async fn run(global: &Global, action: Action) -> Result<(), CliError> {
     match action {
         Action::CanI(args) => can_i::run(&Session::open(global), &args).await,
         Action::Login(args) => login::run(global, &args).await,

@@ -9,7 +9,7 @@ use crate::output;
 use crate::session::Session;
 
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// Name of the user
     name: String,
     /// Revoke a name that the cluster does not know, as for a certificate from before release 0.10.0
@@ -17,7 +17,7 @@ pub struct Args {
     force: bool,
 }
 
-pub async fn run(session: &Session, args: &Args) -> Result<(), CliError> {
+pub(crate) async fn run(session: &Session, args: &Args) -> Result<(), CliError> {
     let name = &args.name;
     let request = RevokeUserRequest { name: name.clone(), force: args.force };
     let call =

@@ -17,7 +17,7 @@ use crate::output::{self, table};
 
 /// What to do with administrators.
 #[derive(clap::Subcommand, Debug)]
-pub enum Action {
+pub(crate) enum Action {
     /// List the administrators
     List,
     /// Issue a certificate for an administrator, new or revoked, and write its context to a file
@@ -46,7 +46,7 @@ pub(super) struct Current {
 }
 
 /// Does what was asked.
-pub async fn run(global: &Global, action: Action) -> Result<(), CliError> {
+pub(crate) async fn run(global: &Global, action: Action) -> Result<(), CliError> {
     let current = Current::load(global)?;
     match action {
         Action::List => output::print(&render(&current.administrators().await?)),

@@ -23,7 +23,7 @@ use crate::{output, platform};
 /// Arguments of `cluster backup`.
 #[derive(clap::Args, Debug)]
 #[command(after_help = location::HELP)]
-pub struct Args {
+pub(crate) struct Args {
     /// Where to write: a file, s3://BUCKET/PATH, restic:REPOSITORY, or - for standard output
     #[arg(required_unless_present = "now")]
     file: Option<Location>,
@@ -87,7 +87,7 @@ impl Failure {
 }
 
 /// Makes the backup.
-pub async fn run(session: Session, args: &Args) -> Result<(), CliError> {
+pub(crate) async fn run(session: Session, args: &Args) -> Result<(), CliError> {
     let Some(mut location) = args.file.clone() else { return backups::run_now(session).await };
     let mut destination = Destination::check(&location, args.force)?;
     session.conn()?;

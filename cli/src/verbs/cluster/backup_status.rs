@@ -17,13 +17,13 @@ const ON_DATA_DISK: &str = "the backups are on the same disk as the data, and ar
 
 /// Arguments of `cluster backup-status`.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// Output format
     #[arg(short, long, value_parser = ["json"])]
     output: Option<String>,
 }
 
-pub async fn run(session: Session, args: &Args) -> Result<(), CliError> {
+pub(crate) async fn run(session: Session, args: &Args) -> Result<(), CliError> {
     let get = |chan| async move { BackupsClient::new(chan).get_status(GetBackupStatusRequest {}).await };
     let reply = session.conn()?.call(get).await?;
     let last = ExportReport::from_metadata(reply.metadata());

@@ -30,7 +30,7 @@ const POLL_PERIOD: Duration = Duration::from_millis(300);
 
 /// Arguments of `cluster backups`.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// List the backups in this repository instead, which needs no cluster
     #[arg(value_name = "restic:REPOSITORY")]
     repository: Option<Location>,
@@ -39,7 +39,7 @@ pub struct Args {
     output: Option<String>,
 }
 
-pub async fn list(session: Session, args: &Args) -> Result<(), CliError> {
+pub(crate) async fn list(session: Session, args: &Args) -> Result<(), CliError> {
     let call = |chan| async move { ScheduledBackupsClient::new(chan).list(ListBackupsRequest::default()).await };
     let reply = match &args.repository {
         Some(location) => list_repository(location)?,
@@ -80,7 +80,7 @@ fn list_repository(location: &Location) -> Result<ListBackupsReply, CliError> {
 }
 
 /// For a cluster that has just been restored.
-pub async fn note_exemption(session: &Session) {
+pub(crate) async fn note_exemption(session: &Session) {
     let Ok(connection) = session.conn() else { return };
     let get = |chan| async move { BackupsClient::new(chan).get_status(GetBackupStatusRequest {}).await };
     if connection.call(get).await.is_ok_and(|status| !status.get_ref().schedule.is_empty()) {
@@ -114,7 +114,7 @@ fn to_json(reply: &ListBackupsReply) -> Value {
 }
 
 /// Succeeds only once the backup is complete and in all of its destinations.
-pub async fn run_now(session: Session) -> Result<(), CliError> {
+pub(crate) async fn run_now(session: Session) -> Result<(), CliError> {
     let connection = session.conn()?;
     let trigger = |chan| async move { ScheduledBackupsClient::new(chan).trigger(TriggerBackupRequest {}).await };
     let ticket = connection.call(trigger).await?.into_inner();

@@ -14,7 +14,7 @@ use crate::session::Session;
 const TEST_WRITE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Fails only if no member answers.
-pub async fn health(session: &Session) -> Result<Health, CliError> {
+pub(crate) async fn health(session: &Session) -> Result<Health, CliError> {
     let status = super::members::ask(session).await?;
     Ok(Health::check(session.conn()?, &status).await)
 }
@@ -45,7 +45,7 @@ pub(super) fn failover_pause(nodes: &[Node]) -> Option<FailoverPause> {
 }
 
 /// Why writes do not commit, or may stop doing so. It asks one member, once.
-pub async fn write_problems(session: &Session) -> Vec<String> {
+pub(crate) async fn write_problems(session: &Session) -> Vec<String> {
     let Ok(conn) = session.conn() else { return Vec::new() };
     let answer = tokio::time::timeout(TEST_WRITE_TIMEOUT, health::test_write(conn.chan())).await;
     answer.ok().and_then(Result::ok).unwrap_or_default()

@@ -20,7 +20,7 @@ use crate::platform::{self, Writeback};
 const SPARE_BYTES: u64 = 128 << 20;
 
 /// A location that may be written.
-pub enum Destination {
+pub(crate) enum Destination {
     File { path: PathBuf, force: bool },
     Stdout,
     S3 { bucket: Bucket, url: Url, force: bool },
@@ -28,7 +28,7 @@ pub enum Destination {
 }
 
 /// Dropping it removes the locks that its processes have left.
-pub struct Restic {
+pub(crate) struct Restic {
     location: String,
     repository: Repository,
     state: TempDir,
@@ -53,7 +53,7 @@ impl Drop for Restic {
 
 impl Destination {
     /// Writes nothing.
-    pub fn check(location: &Location, force: bool) -> Result<Self, CliError> {
+    pub(crate) fn check(location: &Location, force: bool) -> Result<Self, CliError> {
         let destination = match location {
             Location::File(path) => Self::File { path: path.clone(), force },
             Location::Stdio if io::stdout().is_terminal() => {
@@ -74,7 +74,7 @@ impl Destination {
     }
 
     /// Whether an earlier backup may be there, and `--force` would replace it.
-    pub fn may_replace(&self) -> bool {
+    pub(crate) fn may_replace(&self) -> bool {
         match self {
             Self::File { path, force } => *force && path.exists(),
             // Credentials that can only write cannot tell.
@@ -104,7 +104,7 @@ impl Destination {
     }
 
     /// A repository takes it as its password.
-    pub fn set_passphrase(&mut self, passphrase: &[u8]) {
+    pub(crate) fn set_passphrase(&mut self, passphrase: &[u8]) {
         if let Self::Restic(restic) = self {
             restic.repository = Repository::new(&restic.location, passphrase);
             restic.repository.set_state_directory(restic.state.path().to_owned());
@@ -114,7 +114,7 @@ impl Destination {
     /// Completes at a signal that ends the command, and then also unblocks a write to S3 or restic.
     ///
     /// For standard output, signals keep their default action: Trellis has nothing to remove.
-    pub fn interruption(&self) -> io::Result<impl Future + use<>> {
+    pub(crate) fn interruption(&self) -> io::Result<impl Future + use<>> {
         let cancel: Option<Box<dyn Send>> = match self {
             Self::Stdout => return Ok(tokio::spawn(std::future::pending())),
             Self::File { .. } => None,
@@ -128,7 +128,7 @@ impl Destination {
         }))
     }
 
-    pub fn create(&self) -> Result<Output, CliError> {
+    pub(crate) fn create(&self) -> Result<Output, CliError> {
         let output = match self {
             Self::File { path, .. } => {
                 let writeback = Writeback::with_background_syncs();
@@ -150,7 +150,7 @@ impl Destination {
     }
 
     /// Makes the backup durable under its name.
-    pub fn commit(&self, output: Output) -> Result<(), CliError> {
+    pub(crate) fn commit(&self, output: Output) -> Result<(), CliError> {
         // A backup can take hours.
         self.refuse_existing()?;
         let committed = match output {
@@ -168,7 +168,7 @@ impl Destination {
         committed.map_err(|error| self.failed(error.into()))
     }
 
-    pub fn failed(&self, error: backup::Error) -> CliError {
+    pub(crate) fn failed(&self, error: backup::Error) -> CliError {
         match (self, error) {
             (Self::File { path, .. }, error) => about(path)(error),
             (Self::Stdout, backup::Error::Io(error)) => CliError::unwritten(&error),
@@ -182,7 +182,7 @@ impl Destination {
 }
 
 /// An unfinished backup. Dropping it removes the file or aborts the upload.
-pub enum Output {
+pub(crate) enum Output {
     File(Partial, PathBuf, Writeback),
     Stdout(File),
     S3(Box<Upload>),
@@ -192,14 +192,14 @@ pub enum Output {
 
 impl Output {
     /// How large the backup may be, if that is known.
-    pub fn room_bytes(&self) -> Option<u64> {
+    pub(crate) fn room_bytes(&self) -> Option<u64> {
         let Self::File(partial, ..) = self else { return None };
         // Some network file systems report no free space at all.
         let available = platform::available_bytes(partial.file()).ok().filter(|bytes| *bytes > 0)?;
         Some(available - SPARE_BYTES.min(available / 10))
     }
 
-    pub fn append(&self, writer: &mut Writer<&Self>, part: Part) -> Result<(), backup::Error> {
+    pub(crate) fn append(&self, writer: &mut Writer<&Self>, part: Part) -> Result<(), backup::Error> {
         match (self, &part) {
             (Self::Restic(_, upload), _) => {
                 return upload.borrow_mut().divert(part)?.into_iter().try_for_each(|part| writer.append(part));

@@ -23,7 +23,7 @@ const UNAVAILABLE: &str = "IPv6Unavailable";
 
 /// Arguments of `cluster ipv6`.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// Output format
     #[arg(short, long, value_parser = ["json"])]
     output: Option<String>,
@@ -74,7 +74,7 @@ pub(in crate::verbs) fn warn_about_exposure() {
     );
 }
 
-pub async fn run(session: Session, args: &Args) -> Result<(), CliError> {
+pub(crate) async fn run(session: Session, args: &Args) -> Result<(), CliError> {
     let ranges = read_ranges(&session).await?;
     let all = Query::default();
     let nodes: Vec<Node> = session.list_typed(&all).await?;

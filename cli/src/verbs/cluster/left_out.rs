@@ -15,23 +15,23 @@ use crate::output;
 use crate::session::{Query, Session};
 
 /// "1 volume" or "2 volumes".
-pub fn count(volumes: usize) -> String {
+pub(crate) fn count(volumes: usize) -> String {
     format!("{volumes} volume{}", if volumes == 1 { "" } else { "s" })
 }
 
 /// How messages name a volume.
-pub fn label(id: &BackupVolume) -> String {
+pub(crate) fn label(id: &BackupVolume) -> String {
     let node = if id.node.is_empty() { String::new() } else { format!(" on node {}", id.node) };
     if id.claim.is_empty() { format!("{}{node}", id.name) } else { format!("{} ({}{node})", id.claim, id.name) }
 }
 
 /// Indented lines, safe for a terminal.
-pub fn bullets(lines: impl IntoIterator<Item = String>) -> String {
+pub(crate) fn bullets(lines: impl IntoIterator<Item = String>) -> String {
     lines.into_iter().map(|line| format!("  {}\n", output::escaped(&line).replace('\n', " "))).collect()
 }
 
 /// `None` if the data is included.
-pub fn reason(end: &BackupVolumeEnd) -> Option<String> {
+pub(crate) fn reason(end: &BackupVolumeEnd) -> Option<String> {
     Some(match end.state() {
         State::Included => return None,
         State::NotRequested => "the backup has objects only".to_owned(),
@@ -63,14 +63,14 @@ fn warning<'a>(volumes: impl IntoIterator<Item = (&'a BackupVolume, &'a BackupVo
     Some(format!("Warning: the backup leaves out the data of {}:\n{}", count(lines.len()), bullets(lines).trim_end()))
 }
 
-pub fn warn(volumes: &[Volume]) {
+pub(crate) fn warn(volumes: &[Volume]) {
     if let Some(warning) = warning(volumes.iter().map(|volume| (&volume.id, &volume.end))) {
         eprintln!("{warning}");
     }
 }
 
 /// The volumes that a scheduled backup was not meant to save, each with the reason.
-pub fn omitted(run: &BackupRun) -> Vec<String> {
+pub(crate) fn omitted(run: &BackupRun) -> Vec<String> {
     let named = run.omitted.iter().filter_map(|omitted| omitted.volume.as_ref().zip(omitted.end.as_ref()));
     let mut lines: Vec<String> = named.filter_map(|(id, end)| line(id, end)).collect();
     let unnamed = run.omitted_count.saturating_sub(lines.len() as u64);
@@ -81,12 +81,12 @@ pub fn omitted(run: &BackupRun) -> Vec<String> {
 }
 
 /// For a backup that has no list of volumes.
-pub fn warn_unlisted() {
+pub(crate) fn warn_unlisted() {
     eprintln!("Warning: the backup has objects only, and not the data of any volume.");
 }
 
 /// Like [`warn_unlisted`], with the names of the cluster's volumes.
-pub async fn warn_from_cluster(session: &Session) {
+pub(crate) async fn warn_from_cluster(session: &Session) {
     let Ok(volumes) = list(session).await else { return warn_unlisted() };
     let describe = |volume: &PersistentVolume| {
         let reference = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
@@ -110,7 +110,7 @@ pub async fn warn_from_cluster(session: &Session) {
 }
 
 /// Names the data that Pods mount without a PersistentVolume.
-pub async fn warn_inline(session: &Session) {
+pub(crate) async fn warn_inline(session: &Session) {
     let Ok(pods) = session.list_typed::<Pod>(&Query::default()).await else { return };
     let sources = pods.iter().flat_map(|pod| items(&pod.spec().volumes)).filter_map(|volume| volume.nfs.as_ref());
     let exports: BTreeSet<String> = sources.map(storage::nfs_export).collect();
@@ -125,11 +125,11 @@ pub async fn warn_inline(session: &Session) {
 }
 
 /// The cluster's PersistentVolumes.
-pub async fn list(session: &Session) -> Result<Vec<PersistentVolume>, CliError> {
+pub(crate) async fn list(session: &Session) -> Result<Vec<PersistentVolume>, CliError> {
     session.list_typed(&Query::default()).await
 }
 
-pub fn to_json(volume: &Volume) -> Value {
+pub(crate) fn to_json(volume: &Volume) -> Value {
     json!({"name": volume.id.name, "claim": volume.id.claim, "node": volume.id.node, "included": volume.is_included(),
         "bytes": if volume.is_included() { volume.bytes } else { 0 }, "reason": reason(&volume.end)})
 }

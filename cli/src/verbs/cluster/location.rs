@@ -10,7 +10,7 @@ use trellis_s3::{Bucket, Config};
 use crate::error::CliError;
 
 /// For the help of the commands that take a [`Location`].
-pub const HELP: &str = "The passphrase is read from TRELLIS_BACKUP_PASSPHRASE, or else from the terminal.
+pub(crate) const HELP: &str = "The passphrase is read from TRELLIS_BACKUP_PASSPHRASE, or else from the terminal.
 
 S3 credentials are read from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or else from ~/.aws/credentials. Set \
 AWS_REGION for AWS, and AWS_ENDPOINT_URL for any other server.
@@ -21,7 +21,7 @@ const INCOMPLETE_EXTENSION: &str = "incomplete";
 const MAX_REPOSITORY_BYTES: usize = 1024;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Location {
+pub(crate) enum Location {
     File(PathBuf),
     /// Standard input or output.
     Stdio,
@@ -33,7 +33,7 @@ pub enum Location {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum InvalidUrl {
+pub(crate) enum InvalidUrl {
     #[error(transparent)]
     Address(#[from] InvalidAddress),
     #[error("the URL must name an object, such as s3://BUCKET/home.backup")]
@@ -79,14 +79,14 @@ fn repository(text: &str) -> Location {
 }
 
 /// A client with the endpoint and the credentials of the environment.
-pub fn bucket_of(url: &s3::Url) -> Result<Bucket, CliError> {
+pub(crate) fn bucket_of(url: &s3::Url) -> Result<Bucket, CliError> {
     let config = Config::from_environment().map_err(CliError::local)?;
     Bucket::new(&config, url.bucket()).map_err(CliError::local)
 }
 
 impl Location {
     /// Turns an error in reading into one that names this location.
-    pub fn about<E: fmt::Display>(&self) -> impl Fn(E) -> CliError {
+    pub(crate) fn about<E: fmt::Display>(&self) -> impl Fn(E) -> CliError {
         move |error| match self {
             Self::Stdio => CliError::Local(format!("standard input: {error}")),
             _ => CliError::Local(format!("{self}: {error}")),
@@ -94,7 +94,7 @@ impl Location {
     }
 
     /// Where an incomplete backup goes, so that it does not replace the one here.
-    pub fn for_incomplete_backup(&self) -> Self {
+    pub(crate) fn for_incomplete_backup(&self) -> Self {
         match self {
             Self::File(path) => Self::File(path.with_added_extension(INCOMPLETE_EXTENSION)),
             Self::S3(url) => object_url(&format!("{url}.{INCOMPLETE_EXTENSION}")).map_or_else(Self::Invalid, Self::S3),
@@ -103,7 +103,7 @@ impl Location {
     }
 
     /// As one word of a shell command.
-    pub fn argument(&self) -> String {
+    pub(crate) fn argument(&self) -> String {
         let mut text = self.to_string();
         if matches!(self, Self::File(_)) && text.starts_with('-') {
             text.insert_str(0, "./");
@@ -112,7 +112,7 @@ impl Location {
     }
 }
 
-pub fn shell_quoted(text: &str) -> String {
+pub(crate) fn shell_quoted(text: &str) -> String {
     let is_plain = text.chars().all(|c| c.is_ascii_alphanumeric() || "/.:_-+@%,".contains(c));
     if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }

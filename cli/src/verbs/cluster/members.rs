@@ -28,7 +28,7 @@ const TRANSFER_LIMIT: Duration = Duration::from_secs(20);
 
 /// How to print.
 #[derive(clap::Args, Debug)]
-pub struct List {
+pub(crate) struct List {
     /// Output format
     #[arg(short, long, value_enum)]
     output: Option<Format>,
@@ -36,7 +36,7 @@ pub struct List {
 
 /// Arguments of `cluster status`.
 #[derive(clap::Args, Debug)]
-pub struct Status {
+pub(crate) struct Status {
     /// Output format
     #[arg(short, long, value_enum)]
     output: Option<Format>,
@@ -47,7 +47,7 @@ pub struct Status {
 
 /// A member to add.
 #[derive(clap::Args, Debug)]
-pub struct Add {
+pub(crate) struct Add {
     /// Name of the member's node
     name: String,
     /// API address, HOST:PORT [default: the address that it joined with]
@@ -166,7 +166,7 @@ fn tell(note: &str) {
 }
 
 /// `cluster members`
-pub async fn list(global: &Global, args: &List) -> Result<(), CliError> {
+pub(crate) async fn list(global: &Global, args: &List) -> Result<(), CliError> {
     let reply = ask(&Session::open(global)).await?;
     tell(&reply.note);
     let all = || json!({"members": reply.members.iter().map(value).collect::<Vec<_>>(), "leaderId": reply.leader_id});
@@ -179,7 +179,7 @@ pub async fn list(global: &Global, args: &List) -> Result<(), CliError> {
 }
 
 /// `cluster status`
-pub async fn status(global: &Global, args: &Status) -> Result<(), CliError> {
+pub(crate) async fn status(global: &Global, args: &Status) -> Result<(), CliError> {
     let session = Session::open(global);
     let (r, round_trips) = ask_with_round_trips(&session).await?;
     tell(&r.note);
@@ -227,7 +227,7 @@ pub async fn status(global: &Global, args: &Status) -> Result<(), CliError> {
 }
 
 /// `cluster add`
-pub async fn add(global: &Global, args: Add) -> Result<(), CliError> {
+pub(crate) async fn add(global: &Global, args: Add) -> Result<(), CliError> {
     let session = Session::open(global);
     let request = AddMemberRequest {
         name: args.name.clone(),
@@ -247,7 +247,7 @@ pub async fn add(global: &Global, args: Add) -> Result<(), CliError> {
 }
 
 /// `cluster remove`
-pub async fn remove(global: &Global, member: String) -> Result<(), CliError> {
+pub(crate) async fn remove(global: &Global, member: String) -> Result<(), CliError> {
     let session = Session::open(global);
     let request = RemoveMemberRequest { member: member.clone() };
     let send = |chan| async { ClusterClient::new(chan).remove_member(request.clone()).await };
@@ -262,7 +262,7 @@ pub async fn remove(global: &Global, member: String) -> Result<(), CliError> {
 }
 
 /// `cluster transfer-leader`
-pub async fn transfer(global: &Global, member: String) -> Result<(), CliError> {
+pub(crate) async fn transfer(global: &Global, member: String) -> Result<(), CliError> {
     let session = Session::open(global);
     let request = TransferLeaderRequest { member };
     let send = |chan| async { ClusterClient::new(chan).transfer_leader(request.clone()).await };

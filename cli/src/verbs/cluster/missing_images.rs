@@ -19,7 +19,7 @@ use crate::session::Session;
 const LIST_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Checks one Namespace, or all of them.
-pub async fn warn(session: &Session, namespace: Option<&str>) {
+pub(crate) async fn warn(session: &Session, namespace: Option<&str>) {
     match find(session, namespace).await {
         Ok(missing) if missing.is_empty() => {}
         Ok(missing) => eprintln!(
@@ -35,7 +35,7 @@ pub async fn warn(session: &Session, namespace: Option<&str>) {
 }
 
 /// The images of unfinished Pods and of workloads' templates, as they are written there.
-pub async fn used(session: &Session, namespace: Option<&str>) -> Result<BTreeSet<String>, CliError> {
+pub(crate) async fn used(session: &Session, namespace: Option<&str>) -> Result<BTreeSet<String>, CliError> {
     use Resource::{CronJob, DaemonSet, Deployment, Job, Pod, StatefulSet};
     let mut images = BTreeSet::new();
     for kind in [Pod, Deployment, StatefulSet, DaemonSet, CronJob, Job] {

@@ -33,7 +33,7 @@ use crate::error::CliError;
 use crate::global::Global;
 use crate::session::Session;
 
-pub const EXAMPLES: &str = "Examples:
+pub(crate) const EXAMPLES: &str = "Examples:
   sudo trellis cluster init --name home --advertise-address 192.168.1.10
   trellis cluster token create --ttl 1h
   sudo trellis cluster join --token trellis.v1.… --server 192.168.1.10
@@ -73,7 +73,7 @@ pub const EXAMPLES: &str = "Examples:
   sudo trellis cluster context         # on a member, to recover administrator access";
 
 #[derive(clap::Subcommand, Debug)]
-pub enum Action {
+pub(crate) enum Action {
     /// Create a cluster with this machine as its first member
     Init(init::Args),
     /// Join this machine to a cluster
@@ -141,7 +141,7 @@ pub enum Action {
 
 /// What `init` and `join` ask about this machine.
 #[derive(clap::Args, Debug, Clone)]
-pub struct Machine {
+pub(crate) struct Machine {
     /// Name of this machine's Node [default: the hostname]
     #[arg(long)]
     pub node_name: Option<String>,
@@ -170,7 +170,7 @@ pub struct Machine {
 
 /// Where an administrator's context goes.
 #[derive(clap::Args, Debug, Clone)]
-pub struct Place {
+pub(crate) struct Place {
     /// File to write the administrator's context to [default: the same as --config]
     #[arg(long, value_name = "FILE")]
     pub context_out: Option<PathBuf>,
@@ -180,7 +180,7 @@ pub struct Place {
 }
 
 /// Does what was asked.
-pub async fn run(global: &Global, action: Action) -> Result<(), CliError> {
+pub(crate) async fn run(global: &Global, action: Action) -> Result<(), CliError> {
     let session = || Session::open(global);
     match action {
         Action::Init(a) => init::run(global, &a),

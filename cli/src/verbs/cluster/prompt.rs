@@ -15,10 +15,10 @@ const VARIABLE: &str = "TRELLIS_BACKUP_PASSPHRASE";
 
 static STDIN_IS_DATA: AtomicBool = AtomicBool::new(false);
 
-pub type Passphrase = Zeroizing<Vec<u8>>;
+pub(crate) type Passphrase = Zeroizing<Vec<u8>>;
 
 /// Reads answers from `/dev/tty` from now on, because standard input carries data.
-pub fn use_controlling_terminal() {
+pub(crate) fn use_controlling_terminal() {
     STDIN_IS_DATA.store(true, Ordering::Relaxed);
 }
 
@@ -33,12 +33,12 @@ fn terminal() -> Option<File> {
 }
 
 /// The passphrase of an existing backup.
-pub fn passphrase() -> Result<Passphrase, CliError> {
+pub(crate) fn passphrase() -> Result<Passphrase, CliError> {
     from_environment().map_or_else(|| hidden("Passphrase of the backup: "), Ok)
 }
 
 /// The passphrase for a new backup, which is encrypted with its [`visible`] form. On a terminal it is entered twice.
-pub fn new_passphrase() -> Result<Passphrase, CliError> {
+pub(crate) fn new_passphrase() -> Result<Passphrase, CliError> {
     let given = from_environment();
     let typed = given.is_none();
     let passphrase = given.map_or_else(|| hidden("New passphrase for the backup: "), Ok)?;
@@ -75,7 +75,7 @@ fn show(text: &str) {
 }
 
 /// Asks whether to do what `consequences` describes, unless `--yes` was given.
-pub fn confirm(yes: bool, consequences: &str) -> Result<(), CliError> {
+pub(crate) fn confirm(yes: bool, consequences: &str) -> Result<(), CliError> {
     if yes {
         return Ok(());
     }

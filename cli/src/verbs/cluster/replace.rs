@@ -7,7 +7,7 @@ use crate::output;
 use crate::session::Session;
 
 /// Frees the node's name for one join.
-pub async fn run(session: Session, node: &str) -> Result<(), CliError> {
+pub(crate) async fn run(session: Session, node: &str) -> Result<(), CliError> {
     let request = ReplaceMachineRequest { node: node.to_owned() };
     let call = session.conn()?.call(|chan| async { RecoveryClient::new(chan).replace_machine(request.clone()).await });
     call.await?;

@@ -22,7 +22,7 @@ use crate::verbs::volume::report::warn_of_instants;
 /// Arguments of `cluster restore`.
 #[derive(clap::Args, Debug)]
 #[command(after_help = super::location::HELP)]
-pub struct Args {
+pub(crate) struct Args {
     /// A backup: a file, s3://BUCKET/PATH, restic:REPOSITORY[#NAME] (by default its newest), or - for standard input
     file: Location,
     /// Only verify and describe the backup, which works on any machine; if the cluster is reachable, also check that
@@ -69,7 +69,7 @@ impl Args {
 }
 
 /// A verified backup.
-pub struct Backup {
+pub(crate) struct Backup {
     pub manifest: Manifest,
     /// `None` if the release that wrote the file did not list them.
     volumes: Option<Vec<Volume>>,
@@ -79,7 +79,7 @@ pub struct Backup {
 }
 
 /// A cluster that serves the backup's objects from this machine.
-pub struct Restored {
+pub(crate) struct Restored {
     pub session: Session,
     pub was_member: bool,
 }
@@ -118,11 +118,11 @@ impl Backup {
     }
 
     /// The volumes whose data a restore of the whole cluster writes.
-    pub fn to_restore(&self, args: &Args) -> Vec<&Volume> {
+    pub(crate) fn to_restore(&self, args: &Args) -> Vec<&Volume> {
         if args.objects_only { Vec::new() } else { self.included() }
     }
 
-    pub fn pending(&self, args: &Args) -> Vec<String> {
+    pub(crate) fn pending(&self, args: &Args) -> Vec<String> {
         self.to_restore(args).into_iter().map(|volume| volume.id.name.clone()).collect()
     }
 
@@ -137,7 +137,7 @@ impl Backup {
         }
     }
 
-    pub fn taken(&self) -> Timestamp {
+    pub(crate) fn taken(&self) -> Timestamp {
         let seconds = i64::try_from(self.manifest.unix_seconds).unwrap_or_default();
         Timestamp::from_second(seconds).unwrap_or_default()
     }
@@ -170,7 +170,7 @@ fn minor_release(version: &str) -> Vec<u64> {
 }
 
 /// Restores the backup.
-pub async fn run(global: &Global, args: &Args) -> Result<(), CliError> {
+pub(crate) async fn run(global: &Global, args: &Args) -> Result<(), CliError> {
     restore(global, args, output::at_the_readers_pace(|| Backup::open(args, prompt::passphrase))?).await
 }
 

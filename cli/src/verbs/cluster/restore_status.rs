@@ -20,17 +20,17 @@ pub(super) const POLL_PERIOD: Duration = Duration::from_millis(200);
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(120);
 const CONTINUE: &str = "trellis cluster restore FILE --volumes-only";
 /// Begins the ID of a restore that is part of `--only-namespace`.
-pub const NAMESPACE_ID_PREFIX: &str = "namespace-";
+pub(crate) const NAMESPACE_ID_PREFIX: &str = "namespace-";
 
 /// Arguments of `cluster restore-status`.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// Output format
     #[arg(short, long, value_parser = ["json"])]
     output: Option<String>,
 }
 
-pub async fn show(session: Session, args: &Args) -> Result<(), CliError> {
+pub(crate) async fn show(session: Session, args: &Args) -> Result<(), CliError> {
     let status = get(&session).await?;
     let namespaces = unfinished::list(&session).await?;
     if args.output.is_some() {
@@ -46,7 +46,7 @@ pub async fn show(session: Session, args: &Args) -> Result<(), CliError> {
     output::print(&text)
 }
 
-pub async fn cancel(session: Session, force: bool) -> Result<(), CliError> {
+pub(crate) async fn cancel(session: Session, force: bool) -> Result<(), CliError> {
     let before = get(&session).await?;
     let had_namespaces = unfinished::cancel(&session, force).await?;
     if !is_in_progress(&before) && before.pending_volumes.is_empty() {
@@ -88,7 +88,7 @@ pub(super) async fn cancel_and_wait(
     Ok(status)
 }
 
-pub async fn get(session: &Session) -> Result<RestoreStatus, CliError> {
+pub(crate) async fn get(session: &Session) -> Result<RestoreStatus, CliError> {
     let call = |chan| async move { RestoresClient::new(chan).get(GetRestoreRequest {}).await };
     Ok(session.conn()?.call(call).await?.into_inner())
 }
@@ -101,7 +101,7 @@ pub(super) fn is_in_progress(status: &RestoreStatus) -> bool {
     !matches!(status.phase(), Phase::None | Phase::Completed | Phase::Cancelled)
 }
 
-pub fn is_undelete(status: &RestoreStatus) -> bool {
+pub(crate) fn is_undelete(status: &RestoreStatus) -> bool {
     status.backup.starts_with("trash ")
 }
 
@@ -152,7 +152,7 @@ fn to_text(status: &RestoreStatus) -> String {
 }
 
 /// The Namespace whose objects must be restored before this restore may swap its volumes.
-pub fn unfinished_namespace(status: &RestoreStatus) -> Option<&str> {
+pub(crate) fn unfinished_namespace(status: &RestoreStatus) -> Option<&str> {
     if !status.id.starts_with(NAMESPACE_ID_PREFIX) || !matches!(status.phase(), Phase::Checking | Phase::Staging) {
         return None;
     }

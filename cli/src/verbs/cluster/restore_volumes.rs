@@ -25,9 +25,9 @@ use trellis_proto::api::{BackupVolume, RestoreStatus, RestoreVolume, VolumeUsage
 use trellis_proto::backup::{Reader, Volume};
 
 use self::moves::located_volumes;
-pub use self::moves::report_moves;
+pub(crate) use self::moves::report_moves;
 use self::operation::{Goal, Operation};
-pub use self::scheduling::await_scheduling;
+pub(crate) use self::scheduling::await_scheduling;
 use super::left_out::{self, bullets, count, label};
 use super::location::Location;
 use super::source::{Source, SourceReader};
@@ -43,7 +43,7 @@ const CONCURRENT_INSPECTIONS: usize = 8;
 /// The arguments of `cluster restore` that concern volumes.
 #[derive(clap::Args, Debug)]
 #[group(id = "volume_options")]
-pub struct Args {
+pub(crate) struct Args {
     /// Resume a restore, or restore only the volumes that lack their data, in the running cluster of the current context
     #[arg(long)]
     pub volumes_only: bool,
@@ -71,7 +71,7 @@ fn node_mapping(text: &str) -> Result<(String, String), &'static str> {
 
 impl Args {
     /// Refuses arguments that name nothing in the backup.
-    pub fn check(&self, included: &[&Volume]) -> Result<(), CliError> {
+    pub(crate) fn check(&self, included: &[&Volume]) -> Result<(), CliError> {
         if self.volumes_only && included.is_empty() {
             return Err(CliError::local("the backup has no volume data; `--dry-run` alone says why"));
         }
@@ -95,13 +95,13 @@ impl Args {
 
 /// Whether data that is on a node may be replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Consent {
+pub(crate) enum Consent {
     Given,
     Ask,
 }
 
 /// The volume data of a verified backup.
-pub struct Archives<'a> {
+pub(crate) struct Archives<'a> {
     pub source: &'a Source,
     pub reader: &'a Reader<SourceReader>,
     pub volumes: Vec<&'a Volume>,
@@ -132,7 +132,7 @@ impl Archives<'_> {
 
 /// A PersistentVolume and the archive that it gets.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Target {
+pub(crate) struct Target {
     /// Index into [`Archives::volumes`].
     pub archive: usize,
     pub volume: String,
@@ -171,19 +171,24 @@ impl Candidate {
 }
 
 /// The command that continues a restore.
-pub fn command(file: &Location, args: &Args) -> String {
+pub(crate) fn command(file: &Location, args: &Args) -> String {
     let mappings: String = args.map_node.iter().map(|(old, new)| format!(" --map-node {old}={new}")).collect();
     format!("trellis cluster restore {} --volumes-only{mappings}", file.argument())
 }
 
 /// Restores the volumes that `args` select. Succeeds only if all of them then have their data.
-pub async fn run(session: &Session, archives: &Archives<'_>, args: &Args, consent: Consent) -> Result<(), CliError> {
+pub(crate) async fn run(
+    session: &Session,
+    archives: &Archives<'_>,
+    args: &Args,
+    consent: Consent,
+) -> Result<(), CliError> {
     let resume = command(archives.source.location(), args);
     interruptible(&resume, select_and_restore(session, archives, args, consent, &resume)).await
 }
 
 /// Restores `targets` as one operation, or resumes doing so. `resume` is the command that errors recommend.
-pub async fn restore(
+pub(crate) async fn restore(
     session: &Session,
     archives: &Archives<'_>,
     targets: &[Target],
@@ -206,7 +211,7 @@ async fn complete(operation: Operation<'_>) -> Result<(), CliError> {
 }
 
 /// The first half of [`restore`]: puts the data on the nodes, but stops no Pod and replaces nothing.
-pub async fn stage(
+pub(crate) async fn stage(
     session: &Session,
     archives: &Archives<'_>,
     targets: &[Target],
@@ -221,7 +226,7 @@ pub async fn stage(
 }
 
 /// Fails while another backup is being restored.
-pub async fn check_idle(session: &Session, archives: &Archives<'_>) -> Result<(), CliError> {
+pub(crate) async fn check_idle(session: &Session, archives: &Archives<'_>) -> Result<(), CliError> {
     in_progress(session, archives).await.map(drop)
 }
 

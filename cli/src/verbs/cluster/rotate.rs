@@ -32,7 +32,7 @@ const MAX_NAMED: usize = 10;
 
 /// Arguments of `cluster rotate`.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// The key to replace
     #[arg(value_enum)]
     key: Key,
@@ -106,7 +106,7 @@ fn describe_waits(status: &RotationStatus) -> String {
 }
 
 /// Starts or resumes a rotation, and returns when it is finished.
-pub async fn run(global: &Global, args: &Args) -> Result<(), CliError> {
+pub(crate) async fn run(global: &Global, args: &Args) -> Result<(), CliError> {
     if args.grace_period.is_some() && args.key != Key::Token {
         return Err(CliError::Usage("--grace-period applies only to token-key".into()));
     }
@@ -267,10 +267,10 @@ impl Progress {
 }
 
 /// The rotations in `cluster status`. Empty if the member cannot tell.
-pub struct Summary(RotationStatus);
+pub(crate) struct Summary(RotationStatus);
 
 impl Summary {
-    pub async fn get(conn: &Connection) -> Self {
+    pub(crate) async fn get(conn: &Connection) -> Self {
         let call =
             conn.call(|c| async move { KeyRotationClient::new(c).get(GetRotationRequest { stale: true }).await });
         Self(call.await.map(tonic::Response::into_inner).unwrap_or_default())
@@ -287,7 +287,7 @@ impl Summary {
         Some(&self.0).filter(|status| status.key() != RotatedKey::Unspecified)
     }
 
-    pub fn to_json(&self) -> Value {
+    pub(crate) fn to_json(&self) -> Value {
         let in_progress = self.in_progress().map(|status| {
             let step = status.step().as_str_name().trim_start_matches("ROTATION_STEP_").to_ascii_lowercase();
             let waits = status.waiting_for.iter().map(|wait| json!({"what": wait.what, "problem": wait.problem}));
@@ -298,7 +298,7 @@ impl Summary {
     }
 
     /// No line for a cluster that has never rotated a key.
-    pub fn to_lines(&self) -> String {
+    pub(crate) fn to_lines(&self) -> String {
         let mut text = String::new();
         let finished: Vec<String> = self.finished().map(|(key, time)| format!("{key} {time}")).collect();
         if !finished.is_empty() {

@@ -12,7 +12,7 @@ use crate::yaml;
 
 /// Arguments of `cluster settings`.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     #[command(subcommand)]
     action: Option<Action>,
     /// Output format
@@ -47,7 +47,7 @@ fn assignment(text: &str) -> Result<SettingChange, String> {
 }
 
 /// Runs the command.
-pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
+pub(crate) async fn run(session: Session, args: Args) -> Result<(), CliError> {
     let (wanted, changes) = match args.action.unwrap_or(Action::Get { name: None }) {
         Action::Get { name } => (name, Vec::new()),
         Action::Set { changes } => (None, changes),

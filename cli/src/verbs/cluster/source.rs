@@ -27,7 +27,7 @@ const CHUNK_BYTES: u64 = 1 << 20;
 const SPACE_PER_DOWNLOADED_BYTE: u64 = 4;
 
 /// An open backup. If the original is replaced, readers get the old bytes or an error.
-pub struct Source {
+pub(crate) struct Source {
     location: Location,
     data: Data,
     /// The volumes' data, if the backup is in a repository.
@@ -62,7 +62,7 @@ impl Data {
 
 impl Source {
     /// Blocks until a pipe or a download has ended. Only a repository needs the passphrase.
-    pub fn open(
+    pub(crate) fn open(
         location: &Location,
         is_dry_run: bool,
         passphrase: impl FnOnce() -> Result<Passphrase, CliError>,
@@ -101,7 +101,7 @@ impl Source {
         Ok(Self { location, data: Data::file(objects), catalog: Some(catalog) })
     }
 
-    pub fn volume_data(
+    pub(crate) fn volume_data(
         &self,
         reader: &Reader<SourceReader>,
         volume: &Volume,
@@ -112,7 +112,7 @@ impl Source {
     }
 
     /// Finds the sizes of the volumes in a repository, and reads those that are needed. A file is verified already.
-    pub fn verify_volumes(
+    pub(crate) fn verify_volumes(
         &self,
         reader: &Reader<SourceReader>,
         volumes: &mut [Volume],
@@ -139,12 +139,12 @@ impl Source {
         Ok(())
     }
 
-    pub fn location(&self) -> &Location {
+    pub(crate) fn location(&self) -> &Location {
         &self.location
     }
 
     /// A reader at the start, independent of all others.
-    pub fn reader(&self) -> SourceReader {
+    pub(crate) fn reader(&self) -> SourceReader {
         self.data.reader()
     }
 }
@@ -250,7 +250,7 @@ fn cannot_spool(directory: &Path, error: &io::Error) -> io::Error {
     io::Error::other(format!("cannot keep a temporary copy in {directory}: {error}; set TMPDIR to another directory"))
 }
 
-pub struct SourceReader {
+pub(crate) struct SourceReader {
     data: Data,
     position: u64,
 }

@@ -32,7 +32,7 @@ const TIMEOUT: Duration = Duration::from_secs(15);
 const FINALIZE_TIMEOUT: Duration = Duration::from_secs(45);
 
 #[derive(clap::Subcommand, Debug)]
-pub enum Command {
+pub(crate) enum Command {
     /// Install a release on all nodes, one at a time; repeat it to resume. It holds the feature level, and never finalizes.
     Run(fleet::Args),
     #[command(flatten)]
@@ -40,7 +40,7 @@ pub enum Command {
 }
 
 #[derive(clap::Subcommand, Debug, Clone, Copy)]
-pub enum Action {
+pub(crate) enum Action {
     /// Keep the cluster at its feature level, so that the upgrade can be rolled back
     Hold,
     /// Show each daemon's version, and whether a rollback is possible
@@ -57,7 +57,7 @@ pub enum Action {
     },
 }
 
-pub async fn run(global: &Global, command: Command) -> Result<(), CliError> {
+pub(crate) async fn run(global: &Global, command: Command) -> Result<(), CliError> {
     let action = match command {
         Command::Run(args) => return fleet::run(global, args).await,
         Command::Level(action) => action,

@@ -33,7 +33,7 @@ enum Wanted {
     Members,
 }
 
-pub async fn values(at: &Position<'_>) -> Values {
+pub(crate) async fn values(at: &Position<'_>) -> Values {
     let global = global(at);
     let wanted = match (&at.path[..], at.id(), at.value_name()) {
         (_, "context", _) | (["config", _], "name", _) => return contexts(&global),

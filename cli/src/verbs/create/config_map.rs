@@ -10,7 +10,7 @@ use crate::kinds::Kind;
 use crate::manifest::read_file;
 
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// Name of the ConfigMap
     name: String,
     #[command(flatten)]
@@ -18,7 +18,7 @@ pub struct Args {
 }
 
 #[derive(clap::Args, Debug)]
-pub struct Data {
+pub(crate) struct Data {
     /// A key and its value (repeatable)
     #[arg(long, value_name = "KEY=VALUE")]
     pub from_literal: Vec<String>,
@@ -30,7 +30,7 @@ pub struct Data {
     pub from_env_file: Vec<PathBuf>,
 }
 
-pub fn object(args: &Args) -> Result<Value, CliError> {
+pub(crate) fn object(args: &Args) -> Result<Value, CliError> {
     let mut object = json!({"metadata": {"name": args.name}});
     fill(&args.data, Kind::CONFIG_MAP, &mut object)?;
     Ok(object)
@@ -58,7 +58,7 @@ fn env_file(text: &str) -> Result<Vec<(String, String, usize)>, String> {
 }
 
 /// Sets `data`, and for a ConfigMap `binaryData`.
-pub fn fill(args: &Data, kind: Kind, object: &mut Value) -> Result<(), CliError> {
+pub(crate) fn fill(args: &Data, kind: Kind, object: &mut Value) -> Result<(), CliError> {
     let base64 = |b: &[u8]| json!(base64::engine::general_purpose::STANDARD.encode(b));
     let (mut plain, mut binary) = (Map::new(), Map::new());
     let mut add = |key: String, bytes: Vec<u8>, hint: &str| {

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use crate::error::CliError;
 
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// Name of the Deployment
     name: String,
     /// Container image (repeatable)
@@ -23,7 +23,7 @@ pub struct Args {
 }
 
 /// As in kubectl, the Pods get the label `app` and each container is named after its image.
-pub fn object(args: &Args) -> Result<Value, CliError> {
+pub(crate) fn object(args: &Args) -> Result<Value, CliError> {
     if args.image.len() > 1 && !args.command.is_empty() {
         return Err(CliError::Usage("cannot specify a command with more than one --image".to_owned()));
     }

@@ -10,7 +10,7 @@ use trellis_model::k8s_openapi::api::networking::v1::{
 use crate::error::CliError;
 
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// Name of the Ingress
     name: String,
     /// HOST/PATH=SERVICE:PORT, then ,tls or ,tls=SECRET for HTTPS. A path that ends in * is a prefix (repeatable)
@@ -34,7 +34,7 @@ struct Rule {
     tls: Option<IngressTLS>,
 }
 
-pub fn object(args: &Args) -> Result<Value, CliError> {
+pub(crate) fn object(args: &Args) -> Result<Value, CliError> {
     let invalid = |flag: &str, text: &str, form: &str| CliError::Usage(format!("--{flag}={text:?}: expected {form}"));
     let mut spec = IngressSpec { ingress_class_name: args.class.clone(), ..IngressSpec::default() };
     if let Some(text) = &args.default_backend {

@@ -10,7 +10,7 @@ use crate::session::Session;
 use crate::target;
 
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// Name of the Job
     name: String,
     /// Container image
@@ -25,7 +25,7 @@ pub struct Args {
 }
 
 #[derive(clap::Args, Debug)]
-pub struct CronArgs {
+pub(crate) struct CronArgs {
     /// Name of the CronJob
     name: String,
     /// Container image
@@ -52,17 +52,17 @@ fn job(name: &str, image: &str, command: &[String], restart: &str) -> Value {
 }
 
 /// The Job for `--image`.
-pub fn object(args: &Args) -> Value {
+pub(crate) fn object(args: &Args) -> Value {
     job(&args.name, args.image.as_deref().unwrap_or_default(), &args.command, "Never")
 }
 
-pub fn cron_object(args: &CronArgs) -> Value {
+pub(crate) fn cron_object(args: &CronArgs) -> Value {
     let template = job(&args.name, &args.image, &args.command, &args.restart);
     json!({"metadata": {"name": args.name}, "spec": {"schedule": args.schedule, "jobTemplate": template}})
 }
 
 /// The Job for `--from`. The CronJob owns it, so its history limits apply.
-pub async fn from_cron_job(session: &Session, args: &Args) -> Result<Value, CliError> {
+pub(crate) async fn from_cron_job(session: &Session, args: &Args) -> Result<Value, CliError> {
     let from = args.from.as_deref().unwrap_or_default();
     let (kind, name) = target::one(session, from, Kind::CRON_JOB).await?;
     if kind != Kind::CRON_JOB {

@@ -23,7 +23,7 @@ use crate::kinds::{Kind, Kinds, builtin};
 use crate::manifest::{self, Loaded, Source};
 use crate::session::{Session, Write};
 
-pub const EXAMPLES: &str = "Examples:
+pub(crate) const EXAMPLES: &str = "Examples:
   trellis create -f web.yaml
   trellis create clusterrole node-reader --verb=get,list --resource=nodes
   trellis create clusterrolebinding operators --clusterrole=cluster-admin --group=operators
@@ -50,7 +50,7 @@ pub const EXAMPLES: &str = "Examples:
 
 /// Arguments of `create`.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     #[command(flatten)]
     source: Source,
     #[command(flatten)]
@@ -144,7 +144,7 @@ impl Generator {
 }
 
 /// Creates every object.
-pub async fn run(mut session: Session, args: Args) -> Result<(), CliError> {
+pub(crate) async fn run(mut session: Session, args: Args) -> Result<(), CliError> {
     let kinds = match &args.generator {
         Some(Generator::Role(role) | Generator::ClusterRole(role)) if role.needs_more_than(builtin::all()) => {
             session.kinds().await?.clone()

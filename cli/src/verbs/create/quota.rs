@@ -5,7 +5,7 @@ use serde_json::{Map, Value, json};
 use crate::error::CliError;
 
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// Name of the ResourceQuota
     name: String,
     /// Limits, such as pods=10,requests.cpu=2
@@ -16,7 +16,7 @@ pub struct Args {
     scopes: Vec<String>,
 }
 
-pub fn object(args: &Args) -> Result<Value, CliError> {
+pub(crate) fn object(args: &Args) -> Result<Value, CliError> {
     let limit = |text: &String| match text.split_once('=') {
         Some((name, amount)) => Ok((name.to_owned(), amount.into())),
         None => Err(CliError::Usage(format!("--hard {text:?}: expected RESOURCE=QUANTITY"))),

@@ -11,7 +11,7 @@ use crate::verbs::auth;
 use crate::{duration, output};
 
 #[derive(clap::Args, Debug)]
-pub struct BindingArgs {
+pub(crate) struct BindingArgs {
     /// Name of the binding
     name: String,
     /// The ClusterRole to grant
@@ -31,7 +31,7 @@ pub struct BindingArgs {
     accounts: Vec<String>,
 }
 
-pub fn binding(args: &BindingArgs) -> Result<Value, CliError> {
+pub(crate) fn binding(args: &BindingArgs) -> Result<Value, CliError> {
     let named = |kind: &str, name: &String| json!({"apiGroup": GROUP, "kind": kind, "name": name});
     let mut subjects: Vec<Value> = args.users.iter().map(|user| named("User", user)).collect();
     subjects.extend(args.groups.iter().map(|group| named("Group", group)));

@@ -32,7 +32,7 @@ const STANDARD_VERBS: [&str; 10] =
     ["*", "get", "list", "watch", "create", "update", "patch", "delete", "deletecollection", "proxy"];
 
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// Name of the role
     name: String,
     /// Verbs that it allows, such as get,list,watch
@@ -48,7 +48,7 @@ pub struct Args {
 
 impl Args {
     /// Whether `kinds` lacks one of the resources.
-    pub fn needs_more_than(&self, kinds: &Kinds) -> bool {
+    pub(crate) fn needs_more_than(&self, kinds: &Kinds) -> bool {
         self.resources.iter().any(|text| served(split_subresource(text).0, kinds).is_none())
     }
 }
@@ -65,7 +65,7 @@ fn resources_of(verb: &str) -> Option<&'static [Type<'static>]> {
 }
 
 /// A role with one rule for each API group.
-pub fn object(args: &Args, kinds: &Kinds) -> Result<Value, CliError> {
+pub(crate) fn object(args: &Args, kinds: &Kinds) -> Result<Value, CliError> {
     let verbs = distinct_or_all(&args.verbs);
     for verb in verbs.iter().filter(|verb| !STANDARD_VERBS.contains(verb) && resources_of(verb).is_none()) {
         eprintln!("Warning: {verb:?} is not a standard resource verb");

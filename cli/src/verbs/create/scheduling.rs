@@ -6,7 +6,7 @@ use crate::error::CliError;
 
 #[derive(clap::Args, Debug)]
 #[command(group = clap::ArgGroup::new("rule").required(true))]
-pub struct BudgetArgs {
+pub(crate) struct BudgetArgs {
     /// Name of the PodDisruptionBudget
     name: String,
     /// Labels of its Pods, such as app=web,tier=front
@@ -20,7 +20,7 @@ pub struct BudgetArgs {
     max_unavailable: Option<String>,
 }
 
-pub fn budget(args: &BudgetArgs) -> Result<Value, CliError> {
+pub(crate) fn budget(args: &BudgetArgs) -> Result<Value, CliError> {
     let label = |text: &String| match text.split_once('=') {
         Some((key, value)) => Ok((key.to_owned(), value.into())),
         None => Err(CliError::Usage(format!("--selector {text:?}: expected KEY=VALUE"))),
@@ -36,7 +36,7 @@ pub fn budget(args: &BudgetArgs) -> Result<Value, CliError> {
 }
 
 #[derive(clap::Args, Debug)]
-pub struct PriorityArgs {
+pub(crate) struct PriorityArgs {
     /// Name of the PriorityClass
     name: String,
     /// The priority of its Pods
@@ -53,7 +53,7 @@ pub struct PriorityArgs {
     preemption_policy: String,
 }
 
-pub fn priority_class(args: &PriorityArgs) -> Value {
+pub(crate) fn priority_class(args: &PriorityArgs) -> Value {
     let mut class = json!({"metadata": {"name": args.name}, "value": args.value, "preemptionPolicy": args.preemption_policy,
         "globalDefault": args.global_default.unwrap_or(false)});
     if let Some(description) = &args.description {

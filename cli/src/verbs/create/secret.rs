@@ -19,7 +19,7 @@ const DOCKER_CONFIG: &str = ".dockerconfigjson";
 const MAX_FILE_BYTES: u64 = 2 << 20;
 
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// generic (the default), docker-registry or tls, then the name of the Secret
     #[arg(value_name = "[TYPE] NAME", required = true)]
     words: Vec<String>,
@@ -29,7 +29,7 @@ pub struct Args {
     parts: Parts,
 }
 
-pub fn object(args: &Args) -> Result<Value, CliError> {
+pub(crate) fn object(args: &Args) -> Result<Value, CliError> {
     let (sort, name) = Sort::named(&args.words.iter().map(String::as_str).collect::<Vec<_>>())?;
     let mut object = json!({"metadata": {"name": name}});
     if sort == Sort::Generic {

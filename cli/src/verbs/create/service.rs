@@ -8,7 +8,7 @@ use crate::error::CliError;
 use crate::verbs::expose::{ServiceType, port_or_name};
 
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// Type of the Service
     #[arg(value_enum, ignore_case = true, value_name = "TYPE")]
     service_type: ServiceType,
@@ -28,7 +28,7 @@ pub struct Args {
     external_name: Option<String>,
 }
 
-pub fn object(args: &Args) -> Result<Value, CliError> {
+pub(crate) fn object(args: &Args) -> Result<Value, CliError> {
     for (flag, given, only_for) in [
         ("--clusterip", args.clusterip.is_some(), ServiceType::ClusterIp),
         ("--node-port", args.node_port.is_some(), ServiceType::NodePort),

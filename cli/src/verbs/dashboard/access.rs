@@ -26,12 +26,12 @@ impl Access {
         Self { port, token: format!("{:032x}", rand::random::<u128>()) }
     }
 
-    pub fn url(&self) -> String {
+    pub(crate) fn url(&self) -> String {
         format!("http://127.0.0.1:{}/{}/", self.port, self.token)
     }
 
     /// Returns the path after the token, which is empty or starts with a slash.
-    pub fn check<'r, B>(&self, request: &'r Request<B>) -> Result<&'r str, Refusal> {
+    pub(crate) fn check<'r, B>(&self, request: &'r Request<B>) -> Result<&'r str, Refusal> {
         let mut hosts = request.headers().get_all(HOST).iter();
         let host = hosts.next().and_then(|host| host.to_str().ok()).ok_or(Refusal::Host)?;
         if hosts.next().is_some() || request.uri().authority().is_some() || !self.is_own_host(host) {

@@ -62,7 +62,7 @@ pub(super) struct Activity {
 
 impl Activity {
     /// Returns whether the change of a store entry was recorded.
-    pub fn observe(&mut self, key: &str, old: &Value, new: &Value) -> bool {
+    pub(crate) fn observe(&mut self, key: &str, old: &Value, new: &Value) -> bool {
         let (Ok(old), Ok(new)) = (&Shown::deserialize(old), &Shown::deserialize(new)) else { return false };
         let changes = match key.split('/').next() {
             Some("Pod") => Vec::from_iter(pod_change(key, old, new)),
@@ -76,7 +76,7 @@ impl Activity {
     }
 
     /// Records a crash, the only fault that leaves no trace in the lab's state. Returns whether it was one.
-    pub fn observe_fault(&mut self, fault: &Value) -> bool {
+    pub(crate) fn observe_fault(&mut self, fault: &Value) -> bool {
         let (Some(node), Some(daemon)) = (fault["node"].as_str(), fault["daemon"].as_str()) else { return false };
         self.record(vec![Change::of_node(node, "fault", format!("Lab: {daemon} on {node} crashed"))])
     }
@@ -93,7 +93,7 @@ impl Activity {
     }
 
     /// Newest first.
-    pub fn to_json(&self) -> Value {
+    pub(crate) fn to_json(&self) -> Value {
         let mut entries: Vec<&Entry> = self.cluster.iter().chain(&self.pods).collect();
         entries.sort_by_key(|entry| std::cmp::Reverse(entry.id));
         json!(entries)

@@ -31,12 +31,12 @@ pub(super) struct Inputs {
 }
 
 impl Inputs {
-    pub fn uses(kind: Kind) -> bool {
+    pub(crate) fn uses(kind: Kind) -> bool {
         [Kind::POD, Kind::NETWORK_POLICY, Kind::NAMESPACE].contains(&kind)
     }
 
     /// `None` if the kind cannot be read.
-    pub fn set_scope(&self, kind: Kind, query: Option<&Query>) {
+    pub(crate) fn set_scope(&self, kind: Kind, query: Option<&Query>) {
         match query {
             Some(query) => self.scopes.borrow_mut().insert(kind.name(), query.namespace.clone()),
             None => self.scopes.borrow_mut().remove(kind.name()),
@@ -44,7 +44,7 @@ impl Inputs {
         self.changed.notify_one();
     }
 
-    pub fn put(&self, key: String, object: &AnyObject) {
+    pub(crate) fn put(&self, key: String, object: &AnyObject) {
         let Some(input) = relevant_fields(object) else { return };
         let mut objects = self.objects.borrow_mut();
         if objects.get(&key) != Some(&input) {
@@ -53,13 +53,13 @@ impl Inputs {
         }
     }
 
-    pub fn remove(&self, key: &str) {
+    pub(crate) fn remove(&self, key: &str) {
         if self.objects.borrow_mut().remove(key).is_some() {
             self.changed.notify_one();
         }
     }
 
-    pub fn keys_with_prefix(&self, prefix: &str) -> Vec<String> {
+    pub(crate) fn keys_with_prefix(&self, prefix: &str) -> Vec<String> {
         self.objects.borrow().keys().filter(|key| key.starts_with(prefix)).cloned().collect()
     }
 

@@ -38,7 +38,7 @@ pub(super) struct Link {
 }
 
 impl Lab {
-    pub fn on_stdin() -> Result<(Self, Link), CliError> {
+    pub(crate) fn on_stdin() -> Result<(Self, Link), CliError> {
         let socket = socket::from_stdin()
             .map_err(|error| CliError::Local(format!("stdin is not a socket to the lab: {error}")))?;
         let (sender, requests) = mpsc::channel(MAX_PENDING_FAULTS);
@@ -46,7 +46,7 @@ impl Lab {
         Ok((lab, Link { socket, requests }))
     }
 
-    pub async fn inject(&self, fault: Value) -> Result<(), FaultError> {
+    pub(crate) async fn inject(&self, fault: Value) -> Result<(), FaultError> {
         if self.pending.borrow().len() >= MAX_PENDING_FAULTS {
             return Err(FaultError::TooMany);
         }

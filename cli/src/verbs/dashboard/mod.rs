@@ -36,13 +36,13 @@ use crate::output;
 use crate::session::Session;
 use crate::verbs::items;
 
-pub const EXAMPLES: &str = "Examples:
+pub(crate) const EXAMPLES: &str = "Examples:
   trellis dashboard
   trellis dashboard -n shop --port 8001";
 
 /// Arguments of `dashboard`.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// Port on 127.0.0.1 [default: a free one]
     #[arg(long, default_value_t = 0, hide_default_value = true)]
     port: u16,
@@ -63,7 +63,7 @@ struct Dashboard {
 }
 
 /// Prints the URL, and serves until the process is interrupted.
-pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
+pub(crate) async fn run(session: Session, args: Args) -> Result<(), CliError> {
     session.conn()?;
     let cannot_listen = |error| CliError::Local(format!("cannot listen on 127.0.0.1:{}: {error}", args.port));
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, args.port)).await.map_err(cannot_listen)?;

@@ -33,7 +33,7 @@ pub(super) enum Coverage {
 impl Secrets {
     /// Reads the Secrets of the object's namespace, or those that it names if the user may not list them.
     /// After an error, text about the object must not be shown.
-    pub async fn refresh(&self, session: &Session, object: &Value) -> Result<Coverage, CliError> {
+    pub(crate) async fn refresh(&self, session: &Session, object: &Value) -> Result<Coverage, CliError> {
         let namespace = identity(object).0;
         let mut coverage = Coverage::Complete;
         if namespace.is_empty() {
@@ -66,7 +66,7 @@ impl Secrets {
         Ok(coverage)
     }
 
-    pub fn with<T>(&self, namespace: &str, redact: impl FnOnce(&Redactor) -> T) -> T {
+    pub(crate) fn with<T>(&self, namespace: &str, redact: impl FnOnce(&Redactor) -> T) -> T {
         redact(self.0.borrow().get(namespace).unwrap_or(&Redactor::default()))
     }
 }

@@ -46,7 +46,7 @@ impl Store {
         }
     }
 
-    pub fn set(&mut self, key: &str, value: Value) {
+    pub(crate) fn set(&mut self, key: &str, value: Value) {
         let old = self.entries.get(key);
         if old == Some(&value) {
             return;
@@ -59,39 +59,39 @@ impl Store {
     }
 
     /// For a fault that the lab has injected.
-    pub fn record_fault(&mut self, fault: &Value) {
+    pub(crate) fn record_fault(&mut self, fault: &Value) {
         if self.activity.observe_fault(fault) {
             self.set("activity", self.activity.to_json());
         }
     }
 
-    pub fn get(&self, key: &str) -> Option<&Value> {
+    pub(crate) fn get(&self, key: &str) -> Option<&Value> {
         self.entries.get(key)
     }
 
-    pub fn remove(&mut self, key: &str) {
+    pub(crate) fn remove(&mut self, key: &str) {
         if self.entries.remove(key).is_some() {
             self.changed.insert(key.to_owned());
         }
     }
 
     /// The entries whose key starts with `prefix`.
-    pub fn with_prefix<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a String, &'a Value)> {
+    pub(crate) fn with_prefix<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a String, &'a Value)> {
         self.entries.range(prefix.to_owned()..).take_while(move |(key, _)| key.starts_with(prefix))
     }
 
     /// A snapshot, and the deltas after it. The first delta may repeat some of the snapshot.
-    pub fn subscribe(&self) -> (Bytes, broadcast::Receiver<Bytes>) {
+    pub(crate) fn subscribe(&self) -> (Bytes, broadcast::Receiver<Bytes>) {
         let entries = self.entries.iter().map(|(key, value)| (key.as_str(), Some(value))).collect();
         (Message { snapshot: true, entries }.line(), self.deltas.subscribe())
     }
 
-    pub fn has_subscribers(&self) -> bool {
+    pub(crate) fn has_subscribers(&self) -> bool {
         self.deltas.receiver_count() > 0
     }
 
     /// Sends one delta with the latest value of everything that changed.
-    pub fn flush(&mut self) {
+    pub(crate) fn flush(&mut self) {
         let changed = std::mem::take(&mut self.changed);
         if changed.is_empty() || !self.has_subscribers() {
             return;

@@ -83,11 +83,11 @@ pub(super) struct Inputs {
 
 impl Inputs {
     /// The kinds that are watched for nothing else.
-    pub fn uses(kind: Kind) -> bool {
+    pub(crate) fn uses(kind: Kind) -> bool {
         kind == Kind::VOLUME || CSI_KINDS.contains(&kind.name())
     }
 
-    pub fn set_known(&self, kind: Kind, is_known: bool) {
+    pub(crate) fn set_known(&self, kind: Kind, is_known: bool) {
         let known = &mut self.objects.borrow_mut().known;
         if is_known {
             known.insert(kind.name());
@@ -97,7 +97,7 @@ impl Inputs {
         self.changed.notify_one();
     }
 
-    pub fn put(&self, key: String, object: AnyObject) {
+    pub(crate) fn put(&self, key: String, object: AnyObject) {
         let is_relevant = match &object {
             AnyObject::Pod(pod) => storage::claims_of(pod).next().is_some(),
             AnyObject::Node(_)
@@ -113,13 +113,13 @@ impl Inputs {
         }
     }
 
-    pub fn remove(&self, key: &str) {
+    pub(crate) fn remove(&self, key: &str) {
         if self.objects.borrow_mut().all.remove(key).is_some() {
             self.changed.notify_one();
         }
     }
 
-    pub fn keys_with_prefix(&self, prefix: &str) -> Vec<String> {
+    pub(crate) fn keys_with_prefix(&self, prefix: &str) -> Vec<String> {
         self.objects.borrow().all.keys().filter(|key| key.starts_with(prefix)).cloned().collect()
     }
 }

@@ -8,7 +8,7 @@ use crate::output::{self, columns, table};
 use crate::session::{Query, Row, Session, identity};
 
 /// The Events about an object, oldest first.
-pub async fn of(session: &Session, kind: Kind, object: &Value) -> Result<String, CliError> {
+pub(crate) async fn of(session: &Session, kind: Kind, object: &Value) -> Result<String, CliError> {
     if kind == Kind::EVENT {
         return Ok(String::new());
     }
@@ -16,7 +16,7 @@ pub async fn of(session: &Session, kind: Kind, object: &Value) -> Result<String,
     Ok(render(session.kinds().await?.complete(Kind::EVENT), &rows))
 }
 
-pub async fn rows(session: &Session, kind: Kind, object: &Value) -> Result<Vec<Row>, CliError> {
+pub(crate) async fn rows(session: &Session, kind: Kind, object: &Value) -> Result<Vec<Row>, CliError> {
     let (namespace, name) = identity(object);
     let query = Query {
         namespace: Some(if namespace.is_empty() { "default" } else { namespace }.to_owned()),

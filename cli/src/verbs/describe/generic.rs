@@ -7,7 +7,7 @@ use serde_json::Value;
 use crate::output::table;
 
 /// Every top-level field except the type and the metadata.
-pub fn body(object: &Value) -> String {
+pub(crate) fn body(object: &Value) -> String {
     let mut out = String::new();
     let skip = ["apiVersion", "kind", "metadata"];
     for (k, v) in object.as_object().into_iter().flatten().filter(|(k, _)| !skip.contains(&k.as_str())) {
@@ -45,7 +45,7 @@ const MAPS: [&str; 10] = [
 ];
 
 /// Appends one field, indented by `depth`.
-pub fn section(name: &str, v: &Value, depth: usize, out: &mut String) {
+pub(crate) fn section(name: &str, v: &Value, depth: usize, out: &mut String) {
     let pad = "  ".repeat(depth);
     match v {
         Value::Null => {}
@@ -133,7 +133,7 @@ fn without_label(item: &Value, label: &str) -> Value {
 }
 
 /// A scalar without JSON quotes.
-pub fn plain(v: &Value) -> String {
+pub(crate) fn plain(v: &Value) -> String {
     match v {
         Value::String(s) => s.clone(),
         Value::Null => String::new(),

@@ -25,7 +25,7 @@ use crate::selector::{SelectorFlag, query_text};
 use crate::session::{Query, Row, Session, identity};
 use crate::target::Target;
 
-pub const EXAMPLES: &str = "Examples:
+pub(crate) const EXAMPLES: &str = "Examples:
   trellis describe pod web-1
   trellis describe pod web                # every Pod whose name starts with web
   trellis describe service web
@@ -33,7 +33,7 @@ pub const EXAMPLES: &str = "Examples:
 
 /// Arguments of `describe`.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// TYPE [NAME…] or TYPE/NAME…
     #[arg(value_name = "RESOURCE")]
     resources: Vec<String>,
@@ -65,7 +65,7 @@ async fn details(session: &Session, object: &Value, out: &mut Description<'_>) -
 }
 
 /// Describes each object.
-pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
+pub(crate) async fn run(session: Session, args: Args) -> Result<(), CliError> {
     let choice = Choice { labels: args.selector.as_ref(), type_alone: true, ..Choice::default() };
     let (targets, unusable) = choice.targets_or_manifests("describe", &args.resources, &args.source, &session).await?;
     session.conn()?;

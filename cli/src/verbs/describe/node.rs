@@ -16,7 +16,7 @@ use crate::object::typed;
 use crate::output::{columns, table};
 use crate::session::{Query, Row, Session, identity};
 
-pub async fn describe(session: &Session, node: &Node, out: &mut Description<'_>) -> Result<(), CliError> {
+pub(crate) async fn describe(session: &Session, node: &Node, out: &mut Description<'_>) -> Result<(), CliError> {
     out.columns(&["Status", "Roles"]);
     let kind = session.kinds().await?.complete(Kind::POD);
     let query = Query { fields: format!("spec.nodeName={}", node.name()), ..Default::default() };

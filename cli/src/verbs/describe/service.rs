@@ -13,7 +13,7 @@ use crate::verbs::{service_condition, slices_of};
 /// Endpoints listed for a port; the rest are counted.
 const LISTED: usize = 3;
 
-pub async fn describe(session: &Session, service: &Service, out: &mut Description<'_>) -> Result<(), CliError> {
+pub(crate) async fn describe(session: &Session, service: &Service, out: &mut Description<'_>) -> Result<(), CliError> {
     out.body.clear();
     for (name, value) in fields(service, &slices_of(session, service).await?) {
         out.field(name, value);

@@ -5,7 +5,7 @@ use trellis_model::AnyObject;
 
 use super::{Description, joined};
 
-pub fn describe(object: &AnyObject, out: &mut Description<'_>) {
+pub(crate) fn describe(object: &AnyObject, out: &mut Description<'_>) {
     match object {
         AnyObject::Pod(_) => out.columns(&["Status", "Ready", "Restarts"]),
         AnyObject::PersistentVolume(_) => out.columns(&["Status", "Claim", "Capacity", "Node"]),

@@ -17,7 +17,7 @@ const RETRY_PERIOD: Duration = Duration::from_secs(1);
 
 /// A bound volume that only this node can reach.
 #[derive(Debug, PartialEq, Eq)]
-pub struct LocalVolume {
+pub(crate) struct LocalVolume {
     name: String,
     /// `NAMESPACE/NAME`
     claim: String,
@@ -26,7 +26,7 @@ pub struct LocalVolume {
     pods: Vec<String>,
 }
 
-pub async fn local_to(session: &Session, node: &str, pods: &[Pod]) -> Result<Vec<LocalVolume>, CliError> {
+pub(crate) async fn local_to(session: &Session, node: &str, pods: &[Pod]) -> Result<Vec<LocalVolume>, CliError> {
     let volumes = session.list_typed(&Query::default()).await?;
     let nodes = if volumes.is_empty() { Vec::new() } else { session.list_typed(&Query::default()).await? };
     Ok(volumes.iter().filter_map(|volume| as_local(volume, node, &nodes, pods)).collect())
@@ -60,7 +60,7 @@ fn as_local(volume: &PersistentVolume, node: &str, nodes: &[Node], pods: &[Pod])
 }
 
 /// One warning for each volume whose Pods could not start again elsewhere.
-pub fn warnings(volumes: &[LocalVolume], node: &str, moving: bool) -> Vec<String> {
+pub(crate) fn warnings(volumes: &[LocalVolume], node: &str, moving: bool) -> Vec<String> {
     let staying = volumes.iter().filter(|volume| !(volume.pods.is_empty() || (moving && volume.provisioned)));
     let warning = |LocalVolume { claim, provisioned, pods, .. }: &LocalVolume| {
         let advice =
@@ -73,7 +73,7 @@ pub fn warnings(volumes: &[LocalVolume], node: &str, moving: bool) -> Vec<String
 
 /// What `drain --move-volumes` was asked for.
 #[derive(Debug, Clone, Copy)]
-pub struct Moves {
+pub(crate) struct Moves {
     /// With a Pod selector, volumes that no selected Pod mounts stay.
     pub only_mounted: bool,
     pub dry_run: bool,
@@ -86,7 +86,7 @@ impl Moves {
     }
 
     /// Fails if a volume cannot move. The drain has already judged bare Pods, and waits for budgets.
-    pub async fn check(self, session: &Session, volumes: &[LocalVolume]) -> Result<(), CliError> {
+    pub(crate) async fn check(self, session: &Session, volumes: &[LocalVolume]) -> Result<(), CliError> {
         let options = Options { force: true, dry_run: true, ..Options::default() };
         for volume in self.select(volumes) {
             let checked = relocate::request(session, &volume.name, &options).await;
@@ -96,7 +96,7 @@ impl Moves {
     }
 
     /// Moves one at a time, so that one application at a time is down.
-    pub async fn run(self, session: &Session, node: &str, volumes: &[LocalVolume]) -> Result<(), CliError> {
+    pub(crate) async fn run(self, session: &Session, node: &str, volumes: &[LocalVolume]) -> Result<(), CliError> {
         let Self { dry_run, deadline, .. } = self;
         let options = Options { to: None, force: dry_run, dry_run, wait: true, deadline };
         for volume in self.select(volumes) {
@@ -126,7 +126,7 @@ impl Moves {
     }
 
     /// Whether the Pod is stopped by a move instead of being evicted first.
-    pub fn stops(self, volumes: &[LocalVolume], pod: &str) -> bool {
+    pub(crate) fn stops(self, volumes: &[LocalVolume], pod: &str) -> bool {
         self.select(volumes).any(|volume| volume.pods.iter().any(|user| user == pod))
     }
 }

@@ -23,7 +23,7 @@ pub(super) struct Archive {
 
 impl Archive {
     /// Opens a file, a pipe or `-`, and checks its format. A stream for several `nodes` is copied to a temporary file.
-    pub fn open(path: &str, nodes: usize) -> Result<Self, CliError> {
+    pub(crate) fn open(path: &str, nodes: usize) -> Result<Self, CliError> {
         let is_stdin = path == "-";
         let name = if is_stdin { "stdin" } else { path };
         let unreadable = |error: io::Error| CliError::Local(format!("{name}: {error}"));
@@ -39,12 +39,12 @@ impl Archive {
         if size.is_none() && nodes > 1 { archive.spool() } else { Ok(archive) }
     }
 
-    pub fn of_file(name: &str, file: File) -> io::Result<Self> {
+    pub(crate) fn of_file(name: &str, file: File) -> io::Result<Self> {
         let size = Some(file.metadata()?.len());
         Ok(Self { name: name.to_owned(), size, header: Vec::new(), file: Arc::new(file) })
     }
 
-    pub fn reader(&self) -> Box<dyn Read + Send> {
+    pub(crate) fn reader(&self) -> Box<dyn Read + Send> {
         match self.size {
             Some(_) => Box::new(PositionedReader { file: self.file.clone(), offset: 0 }),
             None => Box::new(Cursor::new(self.header.clone()).chain(self.file.clone())),

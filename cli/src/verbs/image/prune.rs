@@ -13,7 +13,7 @@ use crate::verbs::Failures;
 use crate::verbs::cluster::missing_images;
 
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// Node name (repeatable) [default: all nodes]
     #[arg(long)]
     node: Vec<String>,

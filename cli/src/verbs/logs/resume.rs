@@ -6,7 +6,7 @@
 
 /// What was printed last.
 #[derive(Debug, Default)]
-pub struct Resume {
+pub(crate) struct Resume {
     /// The last whole line, its time before it.
     last: Vec<u8>,
     /// The latest time of all that was printed: a clock may have been set back since.
@@ -23,7 +23,7 @@ pub struct Resume {
 
 /// What of a piece is to be printed.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Part {
+pub(crate) struct Part {
     /// With the line's time, if it begins one.
     pub bytes: Vec<u8>,
     /// It begins a line.
@@ -47,18 +47,18 @@ pub fn text(line: &[u8]) -> &[u8] {
 
 impl Resume {
     /// Something was printed already.
-    pub fn begun(&self) -> bool {
+    pub(crate) fn begun(&self) -> bool {
         self.alike > 0
     }
 
     /// The log comes once more from its start.
-    pub fn again(&mut self) {
+    pub(crate) fn again(&mut self) {
         self.skip = self.alike;
         self.open.clear();
     }
 
     /// What is to be printed of this piece of a line; its last one ends with a newline.
-    pub fn take(&mut self, piece: &[u8]) -> Option<Part> {
+    pub(crate) fn take(&mut self, piece: &[u8]) -> Option<Part> {
         self.open.extend_from_slice(piece);
         let whole = piece.ends_with(b"\n");
         if self.skip > 0 && !(whole && self.ends_skipping()) {

@@ -30,7 +30,7 @@ const MAX_SHOWN: usize = 5;
 const PROTOCOL_IGNORED: &str = "--protocol has no effect: without a port, every port and protocol is considered";
 
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// The Pod that connects; a workload stands for one of its Pods
     #[arg(value_name = "[NAMESPACE/][TYPE/]NAME")]
     source: String,
@@ -160,7 +160,7 @@ impl Destination {
     }
 }
 
-pub async fn run(session: &Session, args: &Args) -> Result<(), CliError> {
+pub(crate) async fn run(session: &Session, args: &Args) -> Result<(), CliError> {
     let (name, port) = split_port(&args.destination)?;
     let (kind, source) = find(session, &args.source, false).await?;
     let from = pod_of(session, kind, source).await?;

@@ -12,7 +12,7 @@ use super::world::World;
 use super::{End, Graph};
 
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Connections {
+pub(crate) struct Connections {
     /// In either family.
     pub graph: Graph,
     /// The parts that hold for one family alone, in the order of [`IpFamily::ALL`].
@@ -27,14 +27,14 @@ impl Connections {
     }
 
     /// What the policies allow.
-    pub fn of(world: &World) -> Self {
+    pub(crate) fn of(world: &World) -> Self {
         let workloads = with_ipv6(world);
         let by_family = IpFamily::ALL.map(|family| Graph::between(world, &workloads, family));
         Self::new(Graph::of(world, &dual_stack_ranges(&[world])), by_family)
     }
 
     /// What is opened, and what is closed. A change in one family counts, because clients may use only that one.
-    pub fn changes(before: &World, after: &World) -> [Self; 2] {
+    pub(crate) fn changes(before: &World, after: &World) -> [Self; 2] {
         let ranges = dual_stack_ranges(&[before, after]);
         let workloads = &with_ipv6(before) & &with_ipv6(after);
         let graphs = [before, after].map(|world| {
@@ -60,7 +60,7 @@ impl Connections {
         parts
     }
 
-    pub fn label(&self, pair: &(End, End)) -> String {
+    pub(crate) fn label(&self, pair: &(End, End)) -> String {
         let text = |(family, ports): (Option<IpFamily>, Ports)| match family {
             Some(family) => format!("{ports} ({family} only)"),
             None => ports.to_string(),

@@ -11,7 +11,7 @@ use crate::output::{self, table};
 use crate::session::Session;
 
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     #[command(flatten)]
     inputs: Inputs,
     /// Compare with the manifests in this file or directory tree instead of the cluster
@@ -30,7 +30,7 @@ enum Format {
     Json,
 }
 
-pub async fn run(session: &Session, args: &Args) -> Result<(), CliError> {
+pub(crate) async fn run(session: &Session, args: &Args) -> Result<(), CliError> {
     let read = |source: &Source| Objects::of_manifests(&source.read("net diff")?, &session.namespace);
     let applied = read(&args.inputs.source)?;
     let base = match &args.base {

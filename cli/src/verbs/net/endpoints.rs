@@ -11,13 +11,13 @@ const PROXY_NAME_LABEL: &str = "service.kubernetes.io/service-proxy-name";
 const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
 
 #[derive(Clone, Copy, Debug)]
-pub struct Endpoint {
+pub(crate) struct Endpoint {
     pub address: IpAddr,
     pub port: u16,
 }
 
 #[derive(Debug, Default)]
-pub struct Selection {
+pub(crate) struct Selection {
     pub endpoints: Vec<Endpoint>,
     /// None is ready, so these are the terminating ones that still serve.
     pub terminating: bool,
@@ -26,7 +26,13 @@ pub struct Selection {
 }
 
 /// `node` is the client's. A client of a headless Service connects to any ready address that it finds in DNS.
-pub fn select(service: &Service, slices: &[EndpointSlice], port_name: &str, node: &str, family: IpFamily) -> Selection {
+pub(crate) fn select(
+    service: &Service,
+    slices: &[EndpointSlice],
+    port_name: &str,
+    node: &str,
+    family: IpFamily,
+) -> Selection {
     let mut selection = Selection::default();
     let is_proxied = cluster_ips(service.spec()).next().is_some();
     if is_proxied && let Some(proxy) = service.labels().get(PROXY_NAME_LABEL) {

@@ -24,7 +24,7 @@ const MAX_EXPLANATIONS: usize = 20;
 const HEADERS: [&str; 8] = ["SOURCE", "WORKLOAD", "DESTINATION", "WORKLOAD", "PORT", "VERDICT", "COUNT", "LAST SEEN"];
 
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     #[command(flatten)]
     selection: Selection,
     /// Only flows that a NetworkPolicy dropped
@@ -55,7 +55,7 @@ impl Args {
     }
 }
 
-pub async fn run(session: &Session, args: &Args) -> Result<(), CliError> {
+pub(crate) async fn run(session: &Session, args: &Args) -> Result<(), CliError> {
     let request = args.selection.request(session)?;
     let request = ListFlowsRequest { denied_only: args.denied, include_idle: !args.denied, ..request };
     let (observed, policies) = poll(session, request.clone()).await?;

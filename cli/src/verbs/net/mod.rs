@@ -33,7 +33,7 @@ use crate::session::Session;
 type Graph = graph::Graph<IpAddr>;
 type End = graph::End<IpAddr>;
 
-pub const EXAMPLES: &str = "Examples:
+pub(crate) const EXAMPLES: &str = "Examples:
   trellis net can-reach web-1 db:5432                 # may the Pod web-1 connect to the Pod or Service db?
   trellis net can-reach deploy/web shop/svc/cart:http --probe
   trellis net connectivity                            # which workloads of the cluster may talk
@@ -44,7 +44,7 @@ pub const EXAMPLES: &str = "Examples:
   trellis net tunnels";
 
 #[derive(clap::Subcommand, Debug)]
-pub enum Command {
+pub(crate) enum Command {
     /// Check whether a Pod may connect somewhere; exits 0 for yes and 1 for no
     CanReach(can_reach::Args),
     /// List the connections that policies allow, in the cluster or in manifests
@@ -70,7 +70,7 @@ struct Inputs {
 }
 
 #[derive(clap::Args, Debug)]
-pub struct Connectivity {
+pub(crate) struct Connectivity {
     #[command(flatten)]
     inputs: Inputs,
     /// Output format
@@ -79,7 +79,7 @@ pub struct Connectivity {
 }
 
 /// Runs the subcommand.
-pub async fn run(session: Session, command: Command) -> Result<(), CliError> {
+pub(crate) async fn run(session: Session, command: Command) -> Result<(), CliError> {
     match command {
         Command::CanReach(args) => can_reach::run(&session, &args).await,
         Command::Connectivity(args) => connectivity(&session, &args).await,

@@ -80,14 +80,14 @@ pub(super) fn if_readable<T>(result: Result<T, CliError>) -> Result<Option<T>, C
 }
 
 /// A policy as the API would store it.
-pub fn with_defaults(object: &Value) -> Result<NetworkPolicy, CliError> {
+pub(crate) fn with_defaults(object: &Value) -> Result<NetworkPolicy, CliError> {
     let mut policy: NetworkPolicy = typed(object)?;
     Strategy::set_defaults(&mut policy);
     Ok(policy)
 }
 
 /// One warning for each field for which the API would reject a policy.
-pub fn validation_warnings(object: &Value) -> Result<Vec<String>, CliError> {
+pub(crate) fn validation_warnings(object: &Value) -> Result<Vec<String>, CliError> {
     let (namespace, name) = identity(object);
     let mut errors = Vec::new();
     Strategy::validate(&with_defaults(object)?, &mut errors);

@@ -13,7 +13,7 @@ use crate::session::Session;
 /// The time that the call gets in addition to the probe's own.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 
-pub async fn send(
+pub(crate) async fn send(
     session: &Session,
     from: &PodView,
     address: IpAddr,

@@ -24,7 +24,7 @@ pub enum Format {
 
 /// One item of the JSON output.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-pub struct Entry {
+pub(crate) struct Entry {
     src: String,
     dst: String,
     protocol: &'static str,
@@ -34,7 +34,7 @@ pub struct Entry {
     family: Option<&'static str>,
 }
 
-pub fn entries(connections: &Connections) -> Vec<Entry> {
+pub(crate) fn entries(connections: &Connections) -> Vec<Entry> {
     let mut all = Vec::new();
     for pair @ (from, to) in connections.graph.0.keys() {
         for (family, ports) in connections.parts(pair) {
@@ -48,17 +48,17 @@ pub fn entries(connections: &Connections) -> Vec<Entry> {
     all
 }
 
-pub fn json(value: &impl Serialize) -> String {
+pub(crate) fn json(value: &impl Serialize) -> String {
     serde_json::to_string_pretty(value).unwrap_or_default() + "\n"
 }
 
 /// Source, destination and ports, safe for a terminal.
-pub fn rows(connections: &Connections) -> Vec<Vec<String>> {
+pub(crate) fn rows(connections: &Connections) -> Vec<Vec<String>> {
     let pairs = connections.graph.0.keys();
     pairs.map(|pair| vec![one_line(&pair.0), one_line(&pair.1), connections.label(pair)]).collect()
 }
 
-pub fn graph(graph: &Connections, format: Format) -> String {
+pub(crate) fn graph(graph: &Connections, format: Format) -> String {
     match format {
         Format::Table => table::render(["SOURCE", "DESTINATION", "PORTS"], &rows(graph)),
         Format::Json => json(&entries(graph)),

@@ -18,7 +18,7 @@ use crate::yaml;
 const MAX_NAMED_PODS: usize = 10;
 
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     #[command(flatten)]
     selection: Selection,
     /// The Pod network, which a rule for all outside addresses excludes
@@ -26,7 +26,7 @@ pub struct Args {
     pod_cidr: Ipv4Network,
 }
 
-pub async fn run(session: &Session, args: &Args) -> Result<(), CliError> {
+pub(crate) async fn run(session: &Session, args: &Args) -> Result<(), CliError> {
     let request = args.selection.request(session)?;
     let mut recorded = observed::fetch(session, request.clone()).await?;
     let observed = &mut recorded.observed;

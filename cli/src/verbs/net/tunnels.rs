@@ -7,7 +7,7 @@ use crate::error::CliError;
 use crate::output::{self, escaped, table};
 use crate::session::{Query, Session};
 
-pub async fn run(session: &Session) -> Result<(), CliError> {
+pub(crate) async fn run(session: &Session) -> Result<(), CliError> {
     let mut rows = Vec::new();
     for node in session.list_typed::<Node>(&Query::default()).await? {
         let tunnel = NodeTunnel::of(&node.metadata).unwrap_or_else(|| NodeTunnel {

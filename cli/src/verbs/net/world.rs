@@ -30,7 +30,7 @@ fn id_of(object: &Value) -> Id {
 
 /// The objects of the relevant kinds.
 #[derive(Clone, Debug, Default)]
-pub struct Objects {
+pub(crate) struct Objects {
     all: BTreeMap<Id, Value>,
     /// Workloads whose template replaces their running Pods.
     replaced: BTreeSet<Id>,
@@ -46,7 +46,7 @@ fn kinds() -> impl Iterator<Item = Kind> {
 }
 
 impl Objects {
-    pub async fn of_cluster(session: &Session) -> Result<Self, CliError> {
+    pub(crate) async fn of_cluster(session: &Session) -> Result<Self, CliError> {
         let served = session.kinds().await?;
         let list = async |query: Query| {
             let kinds = kinds().filter(|kind| served.iter().any(|other| other == *kind));
@@ -64,13 +64,13 @@ impl Objects {
         Ok(Self { only: Some(name.clone()), ..Self::of_list(objects) })
     }
 
-    pub fn of_list(objects: impl IntoIterator<Item = Value>) -> Self {
+    pub(crate) fn of_list(objects: impl IntoIterator<Item = Value>) -> Self {
         let all = objects.into_iter().map(|object| (id_of(&object), object)).collect();
         Self { all, ..Self::default() }
     }
 
     /// Documents of other kinds are skipped. One that is not YAML is an error, because it may be a policy.
-    pub fn of_manifests(inputs: &[Input], namespace: &str) -> Result<Self, CliError> {
+    pub(crate) fn of_manifests(inputs: &[Input], namespace: &str) -> Result<Self, CliError> {
         let mut objects = Self::default();
         for input in inputs {
             for document in yaml::documents(&input.text) {
@@ -126,7 +126,7 @@ impl Objects {
     }
 
     /// These objects once `changes` are applied and rolled out.
-    pub fn with(&self, changes: Self) -> Self {
+    pub(crate) fn with(&self, changes: Self) -> Self {
         let mut next = self.clone();
         next.warnings = changes.warnings;
         for (id, mut object) in changes.all {
@@ -159,7 +159,7 @@ impl Objects {
     }
 
     /// `pod_cidr` supplies addresses for the Pods that have none.
-    pub fn world(&self, pod_cidr: Ipv4Network) -> Result<World, CliError> {
+    pub(crate) fn world(&self, pod_cidr: Ipv4Network) -> Result<World, CliError> {
         let mut world = World { warnings: self.warnings.iter().cloned().collect(), ..World::default() };
         let mut pods: Vec<(Id, PodView)> = Vec::new();
         for (id, object) in &self.all {

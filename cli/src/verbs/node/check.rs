@@ -24,7 +24,7 @@ const DEFAULT_POD_CIDR: Ipv4Network = match Ipv4Network::new_checked(Ipv4Addr::n
 
 /// Arguments of `node check`.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// Role to check for (repeatable) [default: both]
     #[arg(long, value_parser = ["control-plane", "worker"])]
     role: Vec<String>,
@@ -58,7 +58,7 @@ pub struct Args {
 }
 
 /// Prints a line for each thing looked at; fails when a node cannot run here.
-pub async fn run(args: &Args) -> Result<(), CliError> {
+pub(crate) async fn run(args: &Args) -> Result<(), CliError> {
     let wants = |role: &str| args.role.is_empty() || args.role.iter().any(|r| r == role);
     // The ports of a machine that is a node already are taken by itself.
     let known = NodeConfig::load(&args.config_dir).ok();

@@ -15,7 +15,7 @@ use crate::output;
 use crate::verbs::cluster::upgrade;
 
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// Directory of the node configuration
     #[arg(long, default_value = "/etc/trellis", env = "TRELLIS_CONFIG_DIR", value_name = "DIR")]
     config_dir: PathBuf,
@@ -28,7 +28,7 @@ pub struct Args {
     to_level: u32,
 }
 
-pub async fn run(args: &Args) -> Result<(), CliError> {
+pub(crate) async fn run(args: &Args) -> Result<(), CliError> {
     let (verdict, why) = judge(args).await?;
     let (code, problem) = match verdict {
         Possible => return output::print(&format!("A rollback is possible: {why}.\n")),

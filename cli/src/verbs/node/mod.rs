@@ -10,7 +10,7 @@ mod set_address;
 
 use crate::error::CliError;
 
-pub const EXAMPLES: &str = "Examples:
+pub(crate) const EXAMPLES: &str = "Examples:
   trellis node check
   sudo trellis node check         # also tests the firewall and cluster DNS
   sudo trellis node check-rollback
@@ -18,7 +18,7 @@ pub const EXAMPLES: &str = "Examples:
   sudo trellis node reset         # undo `cluster init` or `cluster join` here";
 
 #[derive(clap::Subcommand, Debug)]
-pub enum Action {
+pub(crate) enum Action {
     /// Check that this machine can be a node: kernel, cgroups, ports, clock, memory, disk, firewall and DNS
     Check(check::Args),
     /// Check that this machine can return to the previous release; exits with 4 if not, and 5 if that is unknown
@@ -30,7 +30,7 @@ pub enum Action {
 }
 
 /// Does what was asked.
-pub async fn run(action: Action) -> Result<(), CliError> {
+pub(crate) async fn run(action: Action) -> Result<(), CliError> {
     match action {
         Action::Check(a) => check::run(&a).await,
         Action::CheckRollback(a) => check_rollback::run(&a).await,

@@ -49,7 +49,7 @@ const RUN: &[&str] = &["shims", "agent", "netd/attach.sock", "netd/handoff.sock"
 
 /// Arguments of `node reset`.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// Do not ask for confirmation
     #[arg(short, long)]
     yes: bool,
@@ -71,7 +71,7 @@ pub struct Args {
 }
 
 /// Resets, step by step, each said when it is done.
-pub fn run(args: &Args) -> Result<(), CliError> {
+pub(crate) fn run(args: &Args) -> Result<(), CliError> {
     if !rustix::process::geteuid().is_root() {
         return Err(CliError::Usage("node reset must run as root; use sudo".into()));
     }

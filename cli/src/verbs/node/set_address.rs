@@ -12,7 +12,7 @@ use crate::output;
 
 /// Arguments of `node set-address`.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// This machine's address [default: the current one if the machine still has it, else the source address of the route to the members]
     #[arg(value_name = "IP", value_parser = parse_ip)]
     address: Option<Ipv4Addr>,
@@ -95,7 +95,7 @@ fn detect(config: &NodeConfig, given: &[MemberIp]) -> Option<IpAddr> {
 }
 
 /// Changes `node.json`, which the daemons follow.
-pub fn run(args: &Args) -> Result<(), CliError> {
+pub(crate) fn run(args: &Args) -> Result<(), CliError> {
     let old = NodeConfig::load(&args.config_dir).map_err(|error| match error.is_missing() {
         true => CliError::Local(format!("{error}: run this on a machine that has joined a cluster")),
         false => CliError::local(error),

@@ -6,16 +6,16 @@ use crate::error::CliError;
 use crate::global::Global;
 use crate::verbs::cluster::restore::{Args as RestoreArgs, Backup, Restored};
 
-pub const EXAMPLES: &str = "Run this command on a node.";
+pub(crate) const EXAMPLES: &str = "Run this command on a node.";
 
 #[derive(clap::Subcommand, Debug)]
-pub enum Action {
+pub(crate) enum Action {
     #[command(external_subcommand)]
     Any(Vec<OsString>),
 }
 
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     #[arg(hide = true, allow_hyphen_values = true)]
     any: Vec<OsString>,
 }
@@ -24,7 +24,7 @@ fn refuse<T>() -> Result<T, CliError> {
     Err(CliError::local("this command works on the local node, and nodes run Linux; run it on a node"))
 }
 
-pub async fn run<A>(_: A) -> Result<(), CliError> {
+pub(crate) async fn run<A>(_: A) -> Result<(), CliError> {
     refuse()
 }
 
@@ -32,19 +32,19 @@ pub mod cluster {
     pub use crate::verbs::{node as join, node as recover};
 
     pub mod init {
-        pub use crate::verbs::node::Args;
+        pub(crate) use crate::verbs::node::Args;
         use crate::verbs::node::{CliError, Global, refuse};
 
-        pub fn run(_: &Global, _: &Args) -> Result<(), CliError> {
+        pub(crate) fn run(_: &Global, _: &Args) -> Result<(), CliError> {
             refuse()
         }
     }
 
     pub mod context {
-        pub use crate::verbs::node::Args;
+        pub(crate) use crate::verbs::node::Args;
         use crate::verbs::node::{CliError, Global, refuse};
 
-        pub async fn run(_: &Global, _: &Args) -> Result<(), CliError> {
+        pub(crate) async fn run(_: &Global, _: &Args) -> Result<(), CliError> {
             refuse()
         }
     }
@@ -52,7 +52,7 @@ pub mod cluster {
     pub mod restore {
         use crate::verbs::node::{Backup, CliError, Global, RestoreArgs, Restored, refuse};
 
-        pub async fn run(_: &Global, _: &RestoreArgs, _: &mut Backup) -> Result<Option<Restored>, CliError> {
+        pub(crate) async fn run(_: &Global, _: &RestoreArgs, _: &mut Backup) -> Result<Option<Restored>, CliError> {
             refuse()
         }
     }

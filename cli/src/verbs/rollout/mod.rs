@@ -21,7 +21,7 @@ use crate::session::{PatchType, Query, Session, WriteOptions, identity};
 use crate::target::Target;
 use crate::{duration, yaml};
 
-pub const EXAMPLES: &str = "Examples:
+pub(crate) const EXAMPLES: &str = "Examples:
   trellis rollout status deploy/web --timeout=60s
   trellis rollout status -f web.yaml
   trellis rollout restart deploy/web
@@ -40,7 +40,7 @@ const MANAGER: &str = "kubectl-rollout";
 const WORKLOADS: [Kind; 3] = [Kind::DEPLOYMENT, Kind::STATEFUL_SET, Kind::DAEMON_SET];
 
 #[derive(clap::Args, Debug)]
-pub struct Which {
+pub(crate) struct Which {
     /// TYPE NAME… or TYPE/NAME…; TYPE alone means every such object in the namespace
     #[arg(value_name = "RESOURCE")]
     resources: Vec<String>,
@@ -71,7 +71,7 @@ impl Which {
 }
 
 #[derive(clap::Subcommand, Debug)]
-pub enum Action {
+pub(crate) enum Action {
     /// Show the status of a rollout, and wait until it is complete
     Status {
         #[command(flatten)]
@@ -114,7 +114,7 @@ pub enum Action {
 }
 
 /// Runs the action on each workload.
-pub async fn run(session: &Session, action: Action) -> Result<(), CliError> {
+pub(crate) async fn run(session: &Session, action: Action) -> Result<(), CliError> {
     let which = match &action {
         Action::Status { which, .. }
         | Action::Restart(which)

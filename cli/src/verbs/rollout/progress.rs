@@ -12,7 +12,7 @@ use crate::object::typed;
 const ON_DELETE: &str = "rollout status is only available for RollingUpdate strategy type";
 
 /// An error means that the rollout has failed, or cannot be followed.
-pub fn of(kind: Kind, object: &Value) -> Result<(String, bool), CliError> {
+pub(crate) fn of(kind: Kind, object: &Value) -> Result<(String, bool), CliError> {
     match kind.name() {
         "Deployment" => deployment(&typed(object)?),
         "StatefulSet" => stateful_set(&typed(object)?),

@@ -22,12 +22,12 @@ const NOT_COPIED: [&str; 7] = [
 ];
 
 /// The kind of the owned objects that record a workload's revisions. They match its selector.
-pub fn kind(workload: Kind) -> Kind {
+pub(crate) fn kind(workload: Kind) -> Kind {
     if workload == Kind::DEPLOYMENT { Kind::REPLICA_SET } else { Kind::CONTROLLER_REVISION }
 }
 
 /// A revision's number and Pod template. One that lacks either could not be shown or restored.
-pub fn read(workload: Kind, revision: &Value) -> Option<(u64, Value)> {
+pub(crate) fn read(workload: Kind, revision: &Value) -> Option<(u64, Value)> {
     if workload != Kind::DEPLOYMENT {
         return Some((revision["revision"].as_u64()?, revision_template(&revision["data"])?));
     }
@@ -36,7 +36,7 @@ pub fn read(workload: Kind, revision: &Value) -> Option<(u64, Value)> {
 
 /// The merge patch that restores a revision; `None` if the object already matches it. A Deployment also gets the
 /// annotations of that time, which include the change cause.
-pub fn rollback(workload: Kind, object: &Value, revision: &Value) -> Option<Value> {
+pub(crate) fn rollback(workload: Kind, object: &Value, revision: &Value) -> Option<Value> {
     let (_, mut template) = read(workload, revision)?;
     let mut metadata = json!({"resourceVersion": object["metadata"]["resourceVersion"]});
     if workload == Kind::DEPLOYMENT {

@@ -11,7 +11,7 @@ use crate::verbs::create::config_map::env_lines;
 use crate::{manifest, output, target};
 
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// TYPE NAME… or TYPE/NAME…, then KEY=VALUE to set a variable or KEY- to remove one
     #[arg(value_name = "RESOURCE|CHANGE")]
     operands: Vec<String>,
@@ -47,7 +47,7 @@ struct Changes {
     remove: Vec<String>,
 }
 
-pub async fn run(mut session: Session, args: Args) -> Result<(), CliError> {
+pub(crate) async fn run(mut session: Session, args: Args) -> Result<(), CliError> {
     let (resources, mut words) = Common::split(&args.operands);
     for word in &args.env {
         if word == "-" {

@@ -7,7 +7,7 @@ use crate::error::CliError;
 use crate::session::Session;
 
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// TYPE NAME… or TYPE/NAME…, then CONTAINER=IMAGE…; the container * means all of them
     #[arg(value_name = "RESOURCE|CHANGE", required = true)]
     operands: Vec<String>,
@@ -15,7 +15,7 @@ pub struct Args {
     common: Common,
 }
 
-pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
+pub(crate) async fn run(session: Session, args: Args) -> Result<(), CliError> {
     let (resources, words) = Common::split(&args.operands);
     let images: Vec<(&str, &str)> = words.iter().filter_map(|w| w.split_once('=')).collect();
     if images.is_empty() || images.len() < words.len() || images.iter().any(|(c, i)| c.is_empty() || i.is_empty()) {

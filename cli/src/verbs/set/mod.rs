@@ -17,7 +17,7 @@ use crate::output::{self, Format};
 use crate::selector::SelectorFlag;
 use crate::session::{PatchType, Session, WriteOptions, identity};
 
-pub const EXAMPLES: &str = "Examples:
+pub(crate) const EXAMPLES: &str = "Examples:
   trellis set image deploy/web web=nginx:1.29
   trellis set image deploy --all '*=nginx:1.29'     # every container
   trellis set image -f web.yaml web=nginx:1.29 --local -o yaml
@@ -27,7 +27,7 @@ pub const EXAMPLES: &str = "Examples:
   trellis set resources deploy/web --requests=cpu=100m --limits=memory=256Mi";
 
 #[derive(clap::Subcommand, Debug)]
-pub enum Action {
+pub(crate) enum Action {
     /// Change the images of containers
     Image(image::Args),
     /// Change or list the environment variables of containers
@@ -37,7 +37,7 @@ pub enum Action {
 }
 
 /// Runs the subcommand.
-pub async fn run(session: Session, action: Action) -> Result<(), CliError> {
+pub(crate) async fn run(session: Session, action: Action) -> Result<(), CliError> {
     match action {
         Action::Image(args) => image::run(session, args).await,
         Action::Env(args) => env::run(session, args).await,

@@ -8,7 +8,7 @@ use crate::error::CliError;
 use crate::session::Session;
 
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// TYPE NAME… or TYPE/NAME…
     #[arg(value_name = "RESOURCE")]
     resources: Vec<String>,
@@ -34,7 +34,7 @@ fn amount(text: &str) -> Result<Amount, String> {
     Ok((name.to_owned(), (parsed.nano() != 0).then(|| quantity.to_owned())))
 }
 
-pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
+pub(crate) async fn run(session: Session, args: Args) -> Result<(), CliError> {
     let change = |spec: &mut Value| {
         for container in containers(spec, &args.containers)? {
             set(container, "limits", &args.limits);

@@ -239,7 +239,7 @@ async fn upload(
 }
 
 /// Streams `first`, and then `input` in messages made by `chunk`, to `call`.
-pub async fn send_archive<M: Send + 'static, R, F: Future<Output = tonic::Result<tonic::Response<R>>>>(
+pub(crate) async fn send_archive<M: Send + 'static, R, F: Future<Output = tonic::Result<tonic::Response<R>>>>(
     first: M,
     chunk: fn(Vec<u8>) -> M,
     input: impl Read + Send + 'static,

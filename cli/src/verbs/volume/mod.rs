@@ -18,12 +18,12 @@ use trellis_proto::api::{InspectVolumeRequest, VolumeUsage};
 use trellis_proto::client::Chan;
 
 use self::contents::Existing;
-pub use self::contents::send_archive;
+pub(crate) use self::contents::send_archive;
 use crate::duration;
 use crate::error::CliError;
 use crate::session::Session;
 
-pub const EXAMPLES: &str = "Examples:
+pub(crate) const EXAMPLES: &str = "Examples:
   trellis volume export data-db-0 db.tar
   trellis volume import data-db-0 db.tar --replace
   trellis volume move data-db-0 --to n2
@@ -36,7 +36,7 @@ pub const EXAMPLES: &str = "Examples:
 const CALL_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(clap::Subcommand, Debug)]
-pub enum Action {
+pub(crate) enum Action {
     /// Save a volume as a tar archive; its Pods are frozen while the last changes are copied
     Export {
         /// PersistentVolumeClaim name
@@ -102,7 +102,7 @@ pub enum Action {
     Purge(trash::PurgeArgs),
 }
 
-pub async fn run(session: Session, action: Action) -> Result<(), CliError> {
+pub(crate) async fn run(session: Session, action: Action) -> Result<(), CliError> {
     match action {
         Action::Export { claim, file, force } => {
             let existing = if force { Existing::Replace } else { Existing::Keep };
@@ -156,7 +156,7 @@ fn label(volume: &PersistentVolume) -> String {
 }
 
 /// Asks the volume's node about it.
-pub async fn inspect(session: &Session, volume: &str) -> Result<VolumeUsage, CliError> {
+pub(crate) async fn inspect(session: &Session, volume: &str) -> Result<VolumeUsage, CliError> {
     let request = InspectVolumeRequest { volume: volume.to_owned() };
     call(session, request, |mut client, request| async move { client.inspect(request).await }).await
 }

@@ -12,7 +12,7 @@ const ERASE_LINE: &str = "\r\x1b[K";
 
 /// Clones draw the same bar. The last one erases it.
 #[derive(Debug, Clone)]
-pub struct Progress(Arc<Mutex<Bar>>);
+pub(crate) struct Progress(Arc<Mutex<Bar>>);
 
 #[derive(Debug)]
 struct Bar {
@@ -31,16 +31,16 @@ impl Progress {
         Self(Arc::new(Mutex::new(Bar { label, total_bytes, done_bytes: 0, drawn_at: None, terminal })))
     }
 
-    pub fn advance(&self, bytes: u64) {
+    pub(crate) fn advance(&self, bytes: u64) {
         self.with(|bar| bar.draw(bar.done_bytes + bytes));
     }
 
-    pub fn set(&self, done_bytes: u64) {
+    pub(crate) fn set(&self, done_bytes: u64) {
         self.with(|bar| bar.draw(done_bytes));
     }
 
     /// Makes room for other output.
-    pub fn clear(&self) {
+    pub(crate) fn clear(&self) {
         self.with(Bar::erase);
     }
 
@@ -87,7 +87,7 @@ fn line(label: &str, done_bytes: u64, total_bytes: u64) -> String {
 }
 
 /// In binary units, as the size of a claim is written.
-pub fn size(bytes: u64) -> String {
+pub(crate) fn size(bytes: u64) -> String {
     let units = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
     match units.into_iter().find(|(shift, _)| bytes >> shift > 0) {
         Some((shift, unit)) => format!("{:.1} {unit}", bytes as f64 / (1_u64 << shift) as f64),

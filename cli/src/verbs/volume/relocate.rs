@@ -18,7 +18,7 @@ use crate::session::{Query, Session};
 const POLL_PERIOD: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Clone, Default)]
-pub struct Options {
+pub(crate) struct Options {
     pub to: Option<String>,
     pub force: bool,
     pub dry_run: bool,
@@ -27,13 +27,13 @@ pub struct Options {
 }
 
 /// Starts a move, or only checks it.
-pub async fn request(session: &Session, volume: &str, options: &Options) -> Result<MoveVolumeReply, CliError> {
+pub(crate) async fn request(session: &Session, volume: &str, options: &Options) -> Result<MoveVolumeReply, CliError> {
     let node = options.to.clone().unwrap_or_default();
     let request = MoveVolumeRequest { volume: volume.to_owned(), node, force: options.force, dry_run: options.dry_run };
     call(session, request, |mut client, request| async move { client.r#move(request).await }).await
 }
 
-pub async fn run(session: &Session, volume: &str, options: &Options) -> Result<(), CliError> {
+pub(crate) async fn run(session: &Session, volume: &str, options: &Options) -> Result<(), CliError> {
     let reply = request(session, volume, options).await?;
     let MoveVolumeReply { source, target, .. } = &reply;
     if reply.volumes.is_empty() {

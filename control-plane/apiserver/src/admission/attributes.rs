@@ -148,7 +148,7 @@ impl<'a> Attributes<'a> {
     }
 
     /// The `options` of an AdmissionRequest.
-    pub fn options_json(&self) -> Value {
+    pub(crate) fn options_json(&self) -> Value {
         let mut options = match (self.operation, self.deletion) {
             (Operation::Connect, _) => return Value::Null,
             (Operation::Create, _) => json!({"kind": "CreateOptions"}),

@@ -121,7 +121,7 @@ fn selector(selector: Option<&meta::LabelSelector>) -> LabelSelector {
 
 impl Matcher {
     /// Without `resourceRules`, every resource matches.
-    pub fn of_resources(resources: Option<&MatchResources>) -> Self {
+    pub(crate) fn of_resources(resources: Option<&MatchResources>) -> Self {
         let everything = MatchResources::default();
         let resources = resources.unwrap_or(&everything);
         let rules: Vec<Rule> = resources.resource_rules.iter().flatten().map(Rule::named).collect();
@@ -135,12 +135,12 @@ impl Matcher {
     }
 
     /// A webhook matches only the resources that its `rules` name.
-    pub fn of_webhook(rules: Vec<RuleWithOperations>, rest: &MatchResources) -> Self {
+    pub(crate) fn of_webhook(rules: Vec<RuleWithOperations>, rest: &MatchResources) -> Self {
         Self { rules: Some(rules.into_iter().map(Rule::unnamed).collect()), ..Self::of_resources(Some(rest)) }
     }
 
     /// Whether the rules can match the request in some version. It reads no object.
-    pub fn may_match(&self, request: &Attributes<'_>) -> bool {
+    pub(crate) fn may_match(&self, request: &Attributes<'_>) -> bool {
         // Only Events are served in two groups.
         let in_group = |rule: &Rule| request.kind == Resource::Event || lists(&rule.groups, request.kind.group());
         self.rules.as_ref().is_none_or(|rules| rules.iter().any(|rule| rule.covers(request) && in_group(rule)))

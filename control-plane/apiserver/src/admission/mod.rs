@@ -55,8 +55,9 @@ pub(crate) use dynamic::Hooks;
 pub use held_releases::HELD_RELEASE_PREFIX;
 pub use matching::AlternateVersion;
 pub(crate) use matching::{Matcher, Version};
+pub(crate) use pipeline::Rejection;
 pub use pipeline::set_propagation;
-pub use pipeline::{AGGREGATED_CONTENT, Admission, Change, FOREGROUND, ORPHAN, Prepared, Rejection, has_finalizers};
+pub use pipeline::{AGGREGATED_CONTENT, Admission, Change, FOREGROUND, ORPHAN, Prepared, has_finalizers};
 pub(crate) use pipeline::{Fate, Settled};
 pub use policy::type_warnings;
 pub(crate) use review::{Payload, Review, View};
@@ -117,7 +118,7 @@ pub struct Request<'a> {
 ///
 /// `mutate` and `validate` see every create and the updates of clients. `extend` sees every transaction.
 /// In a write to its status, a Pod may come without its spec; see [`crate::raw_spec`].
-pub trait Plugin: Sync {
+pub(crate) trait Plugin: Sync {
     /// Changes a defaulted object that has not been validated yet. It may be called again with its own result, and
     /// before a new object has its uid or its generated name.
     ///

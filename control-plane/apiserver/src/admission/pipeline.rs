@@ -129,7 +129,7 @@ impl Settled {
 
 /// Why admission rejected an object.
 #[derive(Debug)]
-pub struct Rejection {
+pub(crate) struct Rejection {
     /// The error for the client.
     pub error: ApiError,
     /// A plugin decided from the local replica; a newer state may give another result.
@@ -144,7 +144,7 @@ impl From<ApiError> for Rejection {
 
 impl Rejection {
     /// A plugin's rejection.
-    pub fn by_plugin(error: ApiError) -> Self {
+    pub(crate) fn by_plugin(error: ApiError) -> Self {
         Self { error, depends_on_store: true }
     }
 }
@@ -227,7 +227,7 @@ impl Admission {
     ///
     /// # Errors
     /// Those of [`Admission::prepare_create`].
-    pub fn admit_create(&self, object: AnyObject, now: Timestamp) -> Result<Prepared, Rejection> {
+    pub(crate) fn admit_create(&self, object: AnyObject, now: Timestamp) -> Result<Prepared, Rejection> {
         self.admit_new(&CONTROL_PLANE, object, None, random_uid(), now)
     }
 
@@ -299,7 +299,7 @@ impl Admission {
     ///
     /// # Errors
     /// Those of [`Admission::prepare_update`].
-    pub fn admit_update(&self, old: &AnyObject, new: AnyObject, part: Subresource) -> Result<Change, Rejection> {
+    pub(crate) fn admit_update(&self, old: &AnyObject, new: AnyObject, part: Subresource) -> Result<Change, Rejection> {
         Ok(self.encode_change(self.settle_update(&CONTROL_PLANE, old, new, part)?, None)?)
     }
 

@@ -24,7 +24,7 @@ pub(crate) struct Payload<'a> {
 }
 
 impl<'a> Payload<'a> {
-    pub fn borrowed(object: &'a AnyObject) -> Self {
+    pub(crate) fn borrowed(object: &'a AnyObject) -> Self {
         Self { typed: Some(Cow::Borrowed(object)), json: OnceLock::new() }
     }
 
@@ -45,7 +45,7 @@ impl<'a> Payload<'a> {
         self.typed.as_deref()
     }
 
-    pub fn into_typed(self) -> Option<AnyObject> {
+    pub(crate) fn into_typed(self) -> Option<AnyObject> {
         self.typed.map(Cow::into_owned)
     }
 
@@ -91,7 +91,7 @@ impl<'a> Review<'a> {
         Self { ops, attributes, object, old, equivalents, round: 0, changes: 0, reinvocable }
     }
 
-    pub fn into_object(self) -> Payload<'a> {
+    pub(crate) fn into_object(self) -> Payload<'a> {
         self.object
     }
 
@@ -128,7 +128,7 @@ impl<'a> Review<'a> {
     }
 
     /// The Namespace of the request; `null` for a cluster-scoped kind.
-    pub fn namespace_object(&self) -> Result<Arc<Value>, ApiError> {
+    pub(crate) fn namespace_object(&self) -> Result<Arc<Value>, ApiError> {
         if !self.attributes.kind.namespaced() {
             return Ok(Arc::default());
         }
@@ -221,7 +221,7 @@ impl<'a> Review<'a> {
     ///
     /// # Errors
     /// [`ApiError::Denied`] if `value` is not the same object any more.
-    pub async fn set_object(&mut self, version: Version, value: Value) -> Result<bool, ApiError> {
+    pub(crate) async fn set_object(&mut self, version: Version, value: Value) -> Result<bool, ApiError> {
         let new = match self.object.typed() {
             Some(before) => Payload::owned(self.decode(version, value, before).await?),
             None if self.object.value().is_null() => return Err(unusable("this operation has no object to change")),
@@ -279,7 +279,7 @@ impl<'a> Review<'a> {
     }
 
     /// Notes that a mutator has run, and whether its `reinvocationPolicy` is `IfNeeded`.
-    pub fn invoked(&mut self, mutator: &str, if_needed: bool) {
+    pub(crate) fn invoked(&mut self, mutator: &str, if_needed: bool) {
         if if_needed {
             self.reinvocable.insert(mutator.to_owned(), self.changes);
         }

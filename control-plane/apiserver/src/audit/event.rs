@@ -163,14 +163,14 @@ impl Record {
         }
     }
 
-    pub fn set_request_body(&mut self, body: &[u8]) {
+    pub(crate) fn set_request_body(&mut self, body: &[u8]) {
         self.learn_name(body);
         if self.level() >= Level::Request && self.request_object.is_none() {
             self.request_object = self.loggable(body);
         }
     }
 
-    pub fn set_response_body(&mut self, body: &[u8]) {
+    pub(crate) fn set_response_body(&mut self, body: &[u8]) {
         self.learn_name(body);
         if self.level() >= Level::RequestResponse {
             self.response_object = self.loggable(body);
@@ -222,7 +222,7 @@ impl Record {
     }
 
     /// Keeps the first outcome, which for a failure has the message.
-    pub fn set_outcome(&mut self, outcome: Outcome) {
+    pub(crate) fn set_outcome(&mut self, outcome: Outcome) {
         self.outcome.get_or_insert(outcome);
     }
 

@@ -4,7 +4,7 @@ use trellis_model::Resource;
 use trellis_model::k8s_openapi::api::core::v1::{Container, PodSpec, Volume};
 
 /// Does the Pod refer to the ConfigMap or Secret of this name (in its own Namespace)?
-pub fn refers_to(spec: &PodSpec, kind: Resource, name: &str) -> bool {
+pub(crate) fn refers_to(spec: &PodSpec, kind: Resource, name: &str) -> bool {
     let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
     let in_containers = containers.into_iter().any(|c| container_refers(c, kind, name))
         || trellis_model::ephemeral::containers(spec).any(|c| container_refers(&c, kind, name));

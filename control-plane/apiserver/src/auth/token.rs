@@ -25,7 +25,7 @@ use crate::ops::Ops;
 /// The issuer of all tokens, and the audience of those that the API server accepts.
 pub const API_AUDIENCE: &str = "https://kubernetes.default.svc.cluster.local";
 /// The longest token that is issued or read.
-pub const MAX_TOKEN_BYTES: usize = 8 * 1024;
+pub(crate) const MAX_TOKEN_BYTES: usize = 8 * 1024;
 /// `{"alg":"HS256","typ":"JWT"}`. Any other header must be that of a key in the ring, so a token cannot choose its algorithm.
 const HS256_HEADER: &str = "eyJhbGciOiJIUzI1NiIsInR5cCI6IkpXVCJ9";
 /// How long a token outlasts the deletion time of an object that finalizers hold back, as in Kubernetes.

@@ -13,9 +13,9 @@ use super::claims::{Claims, IdToken};
 use crate::target::Target;
 
 /// The group of every caller with a valid credential.
-pub const AUTHENTICATED: &str = "system:authenticated";
+pub(crate) const AUTHENTICATED: &str = "system:authenticated";
 /// The group that may do everything, whatever the bindings say.
-pub const MASTERS: &str = "system:masters";
+pub(crate) const MASTERS: &str = "system:masters";
 /// The group by which policies and webhooks recognize node agents. Bindings to it grant an agent nothing.
 pub(super) const NODES: &str = "system:nodes";
 const SERVICE_ACCOUNT_PREFIX: &str = "system:serviceaccount:";
@@ -67,7 +67,7 @@ impl UserInfo {
 }
 
 /// The Namespace and name in the user name of a ServiceAccount.
-pub fn split_service_account(user_name: &str) -> Option<(&str, &str)> {
+pub(crate) fn split_service_account(user_name: &str) -> Option<(&str, &str)> {
     let (namespace, name) = user_name.strip_prefix(SERVICE_ACCOUNT_PREFIX)?.split_once(':')?;
     (!namespace.is_empty() && !name.is_empty() && !name.contains(':')).then_some((namespace, name))
 }

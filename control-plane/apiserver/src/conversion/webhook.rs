@@ -124,7 +124,7 @@ impl Converter {
         tokio::time::timeout(TIMEOUT, self.reading.lock()).await.map_err(|_| self.error(&Failure::Busy))
     }
 
-    pub async fn convert_one(&self, ops: &Ops, object: Value, api_version: &str) -> Result<Value, ApiError> {
+    pub(crate) async fn convert_one(&self, ops: &Ops, object: Value, api_version: &str) -> Result<Value, ApiError> {
         Ok(self.convert(ops, vec![object], api_version).await?.pop().unwrap_or_default())
     }
 

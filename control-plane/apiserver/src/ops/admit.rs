@@ -38,7 +38,7 @@ impl Linter {
 ///
 /// # Errors
 /// Those of [`parse_json`] and [`read`].
-pub fn read_text(target: &Target, json: &[u8], linter: Linter) -> Result<(AnyObject, Vec<String>), ApiError> {
+pub(crate) fn read_text(target: &Target, json: &[u8], linter: Linter) -> Result<(AnyObject, Vec<String>), ApiError> {
     read(target.kind, parse_json(target, json)?, linter)
 }
 
@@ -64,7 +64,7 @@ pub fn read(kind: Resource, mut value: Value, linter: Linter) -> Result<(AnyObje
 ///
 /// # Errors
 /// Those of [`read`].
-pub fn read_patched(
+pub(crate) fn read_patched(
     kind: Resource,
     mut value: Value,
     patch: &Value,
@@ -114,7 +114,7 @@ pub(super) fn typed_as_written(kind: Resource, value: &Value) -> Result<(AnyObje
 ///
 /// # Errors
 /// [`ApiError::BadRequest`] saying where it breaks, [`ApiError::TooLarge`] naming the limit.
-pub fn parse_json(what: impl std::fmt::Display, json: &[u8]) -> Result<Value, ApiError> {
+pub(crate) fn parse_json(what: impl std::fmt::Display, json: &[u8]) -> Result<Value, ApiError> {
     fits(&what, json)?;
     let mut value: Value =
         serde_json::from_slice(json).map_err(|e| ApiError::BadRequest(format!("{what} is not JSON: {e}")))?;

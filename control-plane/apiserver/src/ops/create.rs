@@ -278,7 +278,7 @@ impl Ops {
     ///
     /// # Errors
     /// [`ApiError::NotFound`] and [`ApiError::Forbidden`] for the Namespace.
-    pub async fn namespace_check(&self, kind: Resource, namespace: &str) -> Result<Option<Op>, ApiError> {
+    pub(crate) async fn namespace_check(&self, kind: Resource, namespace: &str) -> Result<Option<Op>, ApiError> {
         if !kind.namespaced() {
             return Ok(None);
         }

@@ -88,7 +88,7 @@ pub(crate) fn is_applied(meta: &ObjectMeta) -> bool {
 }
 
 /// Gives `new`, which a controller wrote, the `managedFields` that follow from those of `old`.
-pub fn record_controller_update(old: &AnyObject, new: &mut AnyObject) {
+pub(crate) fn record_controller_update(old: &AnyObject, new: &mut AnyObject) {
     new.meta_mut().managed_fields.clone_from(&old.meta().managed_fields);
     if is_applied(old.meta()) {
         let mut written = new.clone().with_status_of(old);

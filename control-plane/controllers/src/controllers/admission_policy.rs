@@ -10,7 +10,7 @@ use crate::reconcile::{Cached as _, Context, Controller, CrdSummary, ObjectKey, 
 
 /// See the module.
 #[derive(Debug)]
-pub struct PolicyStatusController;
+pub(crate) struct PolicyStatusController;
 
 impl Controller for PolicyStatusController {
     fn name(&self) -> &'static str {

@@ -73,7 +73,7 @@ fn unless_all(members: Vec<Member>, is_impaired: impl Fn(&Member) -> bool) -> Ve
 
 /// See the module.
 #[derive(Debug, Default)]
-pub struct ApiServiceController(Option<ApiServers>);
+pub(crate) struct ApiServiceController(Option<ApiServers>);
 
 pub(super) fn key() -> ObjectKey {
     ObjectKey::new(Resource::Service, NAMESPACE, NAME)

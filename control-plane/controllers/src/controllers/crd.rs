@@ -40,7 +40,7 @@ const BY_ACCEPTED_NAME: Index<CrdSummary> = Index::new("accepted-name", |crd| {
     keys.into_iter().collect()
 });
 /// Established definitions by `KIND.GROUP`.
-pub const BY_KIND: Index<CrdSummary> = Index::new("kind", |crd| {
+pub(crate) const BY_KIND: Index<CrdSummary> = Index::new("kind", |crd| {
     let spec = &crd.object.spec;
     Vec::from_iter(is_established(&crd.object).then(|| format!("{}.{}", spec.names.kind, spec.group)))
 });
@@ -88,7 +88,7 @@ pub(super) fn is_undefined(cache: &Cache, kind: Resource) -> bool {
 
 /// See the module.
 #[derive(Debug)]
-pub struct CrdController;
+pub(crate) struct CrdController;
 
 impl Controller for CrdController {
     fn name(&self) -> &'static str {

@@ -19,7 +19,7 @@ const DISRUPTION_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// See the module.
 #[derive(Debug)]
-pub struct DisruptionController;
+pub(crate) struct DisruptionController;
 
 fn budgets_beside<T: Cached>(item: &Item<T>, cache: &Cache) -> Vec<ObjectKey> {
     cache.in_namespace::<PodDisruptionBudget>(item.namespace()).map(|budget| budget.key()).collect()

@@ -74,7 +74,7 @@ fn keys() -> [ObjectKey; 2] {
 
 /// See the module.
 #[derive(Debug, Default)]
-pub struct ExtensionAuthController(FrontProxy);
+pub(crate) struct ExtensionAuthController(FrontProxy);
 
 impl Controller for ExtensionAuthController {
     fn name(&self) -> &'static str {

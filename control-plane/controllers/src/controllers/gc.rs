@@ -52,7 +52,7 @@ const OWNER_SCOPE_SINCE: &str = "served-since/owner-scope";
 
 /// The collector's input: since when the kinds above the first feature level are served.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct ServedSince {
+pub(crate) struct ServedSince {
     recorded: BTreeMap<Resource, u64>,
     /// See [`OWNER_SCOPE_SINCE`].
     owner_scope: Option<u64>,
@@ -102,7 +102,7 @@ fn record_key() -> ObjectKey {
 
 /// See the module.
 #[derive(Debug, Default)]
-pub struct GarbageCollector {
+pub(crate) struct GarbageCollector {
     served: ServedSince,
     /// Deleted owners of new kinds that still have dependents, with their Namespaces.
     deleted_owners: HashMap<Arc<str>, Arc<str>>,

@@ -19,7 +19,7 @@ pub struct BuiltInVersions(pub Vec<(&'static str, &'static str)>);
 
 /// See the module.
 #[derive(Debug, Default)]
-pub struct LocalApiServices(Option<BuiltInVersions>);
+pub(crate) struct LocalApiServices(Option<BuiltInVersions>);
 
 fn key(group: &str, version: &str) -> ObjectKey {
     ObjectKey::new(Resource::APIService, "", format!("{version}.{group}"))

@@ -23,7 +23,7 @@ use crate::reconcile::{
 };
 
 /// Objects deleted in one transaction.
-pub const BURST: usize = 250;
+pub(crate) const BURST: usize = 250;
 /// This controller's entry in `spec.finalizers`.
 const FINALIZER: &str = "kubernetes";
 const CONTENT_FAILURE: &str = "NamespaceDeletionContentFailure";
@@ -34,7 +34,7 @@ const MAX_LISTED: usize = 50;
 
 /// Empties terminating Namespaces.
 #[derive(Debug, Default)]
-pub struct NamespaceController {
+pub(crate) struct NamespaceController {
     /// When the conditions of each terminating Namespace may be written again.
     next_report: HashMap<ObjectKey, Instant>,
     refusals: HashMap<ObjectKey, Refusals>,

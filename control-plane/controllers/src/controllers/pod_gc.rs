@@ -15,7 +15,7 @@ use crate::reconcile::builtin::node_of;
 use crate::reconcile::{Cache, Change, Context, Controller, Now, ObjectKey, Plan, PodSummary, Priority, Watch};
 
 /// A full look at all Pods, as Kubernetes' podgc does.
-pub const EVERY: Duration = Duration::from_secs(20);
+pub(crate) const EVERY: Duration = Duration::from_secs(20);
 /// A Node that was deleted may come back at once (an agent that registers again).
 const ORPHAN_GRACE: Duration = Duration::from_secs(40);
 /// Pods removed in one transaction.
@@ -23,13 +23,13 @@ const BURST: usize = 250;
 
 /// Remembers since when a Node that Pods are bound to does not exist.
 #[derive(Debug, Default)]
-pub struct PodGc {
+pub(crate) struct PodGc {
     missing: HashMap<Arc<str>, Instant>,
 }
 
 /// Runs [`PodGc`].
 #[derive(Debug)]
-pub struct PodGcController {
+pub(crate) struct PodGcController {
     collector: PodGc,
     keep_finished: usize,
 }

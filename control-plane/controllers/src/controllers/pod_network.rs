@@ -21,7 +21,7 @@ const POD_CIDRS_ANNOTATION: &str = "trellis.dev/pod-cidrs";
 
 /// See the module.
 #[derive(Debug, Default)]
-pub struct PodNetworkController {
+pub(crate) struct PodNetworkController {
     /// `None` until the settings are read, and for as long as this one was never set.
     mode: Option<Mode>,
     grace_period: Duration,

@@ -42,7 +42,7 @@ pub fn ready(pod: &Pod) -> bool {
 }
 
 /// Whether a Pod counts as available, or how long until it will.
-pub fn availability(pod: &PodSummary, min_ready_seconds: i32, now: &Now) -> Result<(), Option<Duration>> {
+pub(crate) fn availability(pod: &PodSummary, min_ready_seconds: i32, now: &Now) -> Result<(), Option<Duration>> {
     if !pod.ready {
         return Err(None);
     }
@@ -55,7 +55,7 @@ pub fn availability(pod: &PodSummary, min_ready_seconds: i32, now: &Now) -> Resu
 }
 
 /// Adds the DisruptionTarget condition to a write that marks a Pod, so that a Job can tell that from a failure.
-pub fn as_disruption(mut write: Write, reason: &str, message: &str, now: &Now) -> Write {
+pub(crate) fn as_disruption(mut write: Write, reason: &str, message: &str, now: &Now) -> Write {
     if let Write::Update { object: AnyObject::Pod(pod), .. } = &mut write {
         let condition = conditions::disruption_target(reason, message);
         conditions::set(&mut pod.status.get_or_insert_default().conditions, condition, now.time());

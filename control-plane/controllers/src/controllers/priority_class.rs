@@ -8,7 +8,7 @@ use crate::reconcile::{Context, Controller, ObjectKey, Plan, Watch, Write};
 
 /// See the module.
 #[derive(Debug)]
-pub struct SystemPriorityController;
+pub(crate) struct SystemPriorityController;
 
 impl Controller for SystemPriorityController {
     fn name(&self) -> &'static str {

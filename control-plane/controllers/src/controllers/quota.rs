@@ -15,7 +15,7 @@ use crate::reconcile::{Cache, Change, Context, Controller, CrdSummary, Item, Obj
 
 /// See the module.
 #[derive(Debug)]
-pub struct QuotaController;
+pub(crate) struct QuotaController;
 
 impl Controller for QuotaController {
     fn name(&self) -> &'static str {

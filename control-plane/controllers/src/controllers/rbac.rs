@@ -10,7 +10,7 @@ use crate::reconcile::{Cache, Context, Controller, ObjectKey, Plan, Watch, Write
 
 /// See the module. Repairs only add: what an administrator has added to a default object stays.
 #[derive(Debug)]
-pub struct RbacController {
+pub(crate) struct RbacController {
     roles: Vec<ClusterRole>,
     bindings: Vec<ClusterRoleBinding>,
 }

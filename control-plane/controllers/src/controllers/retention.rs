@@ -10,9 +10,9 @@ use crate::reconcile::cache::metadata::EventOrder;
 use crate::reconcile::{Cache, Change, Context, Controller, Now, ObjectKey, Plan, Priority, Watch, Write};
 
 /// Kubernetes' default `--event-ttl`.
-pub const EVENT_TTL: Duration = Duration::from_secs(3_600);
+pub(crate) const EVENT_TTL: Duration = Duration::from_secs(3_600);
 /// About 10 MB: a control plane is to fit 50.
-pub const MAX_EVENTS: usize = 10_000;
+pub(crate) const MAX_EVENTS: usize = 10_000;
 /// How often it looks, whatever their age: no clock tells when there are too many. Not more often, so
 /// that removals come in batches.
 const EVERY: Duration = Duration::from_secs(10);
@@ -21,7 +21,7 @@ const BURST: usize = 500;
 
 /// Deletes old Events.
 #[derive(Debug)]
-pub struct EventRetention {
+pub(crate) struct EventRetention {
     /// How long Events are kept.
     pub ttl: Duration,
     /// How many are kept.
@@ -63,7 +63,7 @@ impl Controller for EventRetention {
 
 /// Whether there are so many Events above the limit that they go at once, rather than at the next look: whoever writes
 /// thousands a second would fill every member's memory until then.
-pub fn has_burst(cache: &Cache, max: usize) -> bool {
+pub(crate) fn has_burst(cache: &Cache, max: usize) -> bool {
     cache.metadata().events.len() >= max.saturating_add(BURST)
 }
 

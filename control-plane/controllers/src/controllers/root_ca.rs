@@ -54,7 +54,7 @@ impl InputSource for RootCaSource {
 
 /// See the module.
 #[derive(Debug, Default)]
-pub struct RootCaController(Option<RootCa>);
+pub(crate) struct RootCaController(Option<RootCa>);
 
 impl Controller for RootCaController {
     fn name(&self) -> &'static str {

@@ -10,7 +10,7 @@ const DEFAULT: &str = "default";
 
 /// See the module.
 #[derive(Debug)]
-pub struct ServiceAccountController;
+pub(crate) struct ServiceAccountController;
 
 impl Controller for ServiceAccountController {
     fn name(&self) -> &'static str {

@@ -46,7 +46,7 @@ pub struct Controllers {
 }
 
 /// Fresh instances of the scheduler and of every controller.
-pub fn all_controllers(config: &Config) -> Vec<Box<dyn Controller>> {
+pub(crate) fn all_controllers(config: &Config) -> Vec<Box<dyn Controller>> {
     let mut all = controllers::all(config);
     all.push(Box::new(SchedulerController::default()));
     all

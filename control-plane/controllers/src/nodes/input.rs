@@ -14,7 +14,7 @@ use crate::reconcile::{Cache, InputSource};
 
 /// What the leader knows about the nodes beyond their objects.
 #[derive(Debug, Clone, Default)]
-pub struct NodeInput {
+pub(crate) struct NodeInput {
     /// Leases and gossip.
     pub signals: Signals,
     /// The peers that each netd has no route to.
@@ -24,7 +24,7 @@ pub struct NodeInput {
 }
 
 /// Provides [`NodeInput`], and starts and ends the lease table with the term.
-pub struct NodeInputSource {
+pub(crate) struct NodeInputSource {
     /// The agents' leases.
     pub registry: NodeRegistry,
     /// The local netd's membership view.

@@ -2,5 +2,5 @@
 
 pub mod input;
 
-pub use input::{NodeInput, NodeInputSource};
+pub(crate) use input::{NodeInput, NodeInputSource};
 pub use trellis_node_health::*;

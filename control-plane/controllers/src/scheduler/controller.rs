@@ -62,7 +62,7 @@ enum Batch {
 
 /// See the module. It submits its batches itself and does not use the queue.
 #[derive(Debug)]
-pub struct SchedulerController {
+pub(crate) struct SchedulerController {
     scheduler: Scheduler,
     in_flight: HashMap<ObjectKey, Batch>,
     next_batch: u64,

@@ -141,7 +141,7 @@ impl Scheduler {
     }
 
     /// Like [`Scheduler::pod_changed`], for a Pod whose requirements also depend on other objects.
-    pub fn pod_info_changed(&mut self, key: &PodKey, info: Option<PodInfo>, now: Instant) {
+    pub(crate) fn pod_info_changed(&mut self, key: &PodKey, info: Option<PodInfo>, now: Instant) {
         let info = info.map(Arc::new);
         let old = self.pods.remove(key);
         let Some(info) = info else {
@@ -264,7 +264,7 @@ impl Scheduler {
     }
 
     /// Whether [`Scheduler::schedule`] has something to decide now.
-    pub fn has_work(&self, now: Instant) -> bool {
+    pub(crate) fn has_work(&self, now: Instant) -> bool {
         !self.active.is_empty()
             || ((!self.better.is_empty() || self.retry != Retry::None) && !self.waiting.is_empty())
             || (!self.refresh.is_empty() && self.budget.left(now) > 0)
@@ -272,7 +272,7 @@ impl Scheduler {
     }
 
     /// When it will have something to decide by time alone.
-    pub fn next_deadline(&self) -> Option<Instant> {
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
         let refill = if self.refresh.is_empty() { None } else { self.budget.refill_at };
         let refresh = if self.waiting.is_empty() { None } else { self.refresh_at };
         refill.into_iter().chain(refresh).min()
@@ -280,7 +280,7 @@ impl Scheduler {
 
     /// A binding was not written: the Pod's turn comes again. `stale`: the version that turned
     /// out to be old; the Pod then waits for the newer one, which the cache is about to bring.
-    pub fn bind_failed(&mut self, key: &PodKey, stale: Option<u64>) {
+    pub(crate) fn bind_failed(&mut self, key: &PodKey, stale: Option<u64>) {
         let Some(entry) = self.pods.get(key) else { return };
         let State::Assumed(seq, node) = entry.state.clone() else { return };
         let info = entry.info.clone();
@@ -294,7 +294,7 @@ impl Scheduler {
     }
 
     /// The condition of a waiting Pod was not written: decide it again.
-    pub fn condition_failed(&mut self, key: &PodKey) {
+    pub(crate) fn condition_failed(&mut self, key: &PodKey) {
         if let Some(entry) = self.pods.get_mut(key)
             && let State::Waiting(_, told) = &mut entry.state
         {
@@ -601,7 +601,7 @@ impl Scheduler {
 
 /// How many nodes that fit are enough: all of up to 100, of more a share that shrinks to 5 %
 /// (Kubernetes' percentageOfNodesToScore).
-pub fn feasible_limit(nodes: usize) -> usize {
+pub(crate) fn feasible_limit(nodes: usize) -> usize {
     if nodes <= 100 {
         return nodes;
     }

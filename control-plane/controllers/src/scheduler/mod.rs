@@ -39,5 +39,5 @@ mod tests;
 pub mod topology;
 pub mod write;
 
-pub use controller::SchedulerController;
+pub(crate) use controller::SchedulerController;
 pub use machine::{Decision, Scheduler};

@@ -36,7 +36,7 @@ pub struct HostPort {
 impl HostPort {
     /// Whether two Pods with these ports cannot share a node.
     #[must_use]
-    pub fn conflicts_with(&self, other: &Self) -> bool {
+    pub(crate) fn conflicts_with(&self, other: &Self) -> bool {
         let addresses_overlap = self.address.zip(other.address).is_none_or(|(a, b)| a == b);
         self.number == other.number && self.protocol == other.protocol && addresses_overlap
     }
@@ -127,7 +127,7 @@ impl PodInfo {
     }
 
     /// Each label that its node must have: spec.nodeSelector.
-    pub fn node_selector(&self) -> impl Iterator<Item = (&String, &String)> {
+    pub(crate) fn node_selector(&self) -> impl Iterator<Item = (&String, &String)> {
         self.spec().and_then(|s| s.node_selector.as_ref()).into_iter().flatten()
     }
 
@@ -138,7 +138,7 @@ impl PodInfo {
     }
 
     /// Whether a node meets its `nodeSelector` and required node affinity.
-    pub fn matches_node(&self, name: &str, labels: &Labels) -> bool {
+    pub(crate) fn matches_node(&self, name: &str, labels: &Labels) -> bool {
         self.spec().is_none_or(|spec| node_affinity::matches(spec, name, labels))
     }
 
@@ -154,7 +154,7 @@ impl PodInfo {
     }
 
     /// The sum of the weights of its preferred node affinity terms that a node meets.
-    pub fn node_preference(&self, name: &str, labels: &Labels) -> i64 {
+    pub(crate) fn node_preference(&self, name: &str, labels: &Labels) -> i64 {
         let affinity = self.spec().and_then(|spec| spec.affinity.as_ref()?.node_affinity.as_ref());
         let terms =
             affinity.into_iter().flat_map(|a| a.preferred_during_scheduling_ignored_during_execution.iter().flatten());
@@ -165,7 +165,7 @@ impl PodInfo {
     }
 
     /// Whether it may evict Pods of lower priority.
-    pub fn may_preempt(&self) -> bool {
+    pub(crate) fn may_preempt(&self) -> bool {
         self.spec().is_some_and(|spec| spec.preemption_policy.as_deref() != Some("Never"))
     }
 
@@ -175,7 +175,7 @@ impl PodInfo {
     }
 
     /// Whether nothing that scheduling looks at differs.
-    pub fn same_needs(&self, other: &PodInfo) -> bool {
+    pub(crate) fn same_needs(&self, other: &PodInfo) -> bool {
         self.uid == other.uid && self.same_requirements(other)
     }
 

@@ -22,7 +22,7 @@ pub(super) struct Selection {
 
 impl Selection {
     /// The Pod as it is now, if it can be bound to the node.
-    pub fn bindable(&self, cache: &Cache) -> Option<PodInfo> {
+    pub(crate) fn bindable(&self, cache: &Cache) -> Option<PodInfo> {
         let mut pod = PodInfo::of(cache.get::<PodSummary>(&self.pod.0, &self.pod.1)?);
         let node = cache.get::<Node>("", &self.node).filter(|_| !cache.is_node_lost(&self.node))?;
         let is_cordoned = node.object.spec.as_ref().is_some_and(|spec| spec.unschedulable == Some(true));
@@ -43,7 +43,7 @@ impl Provisioning {
     }
 
     /// Removes the Pods that need not wait any longer.
-    pub fn take_finished(&mut self, cache: &Cache) -> Vec<Selection> {
+    pub(crate) fn take_finished(&mut self, cache: &Cache) -> Vec<Selection> {
         let finished = self.0.extract_if(.., |(namespace, name), (Selection { uid, node, .. }, revision)| {
             let pod = cache.get::<PodSummary>(namespace, name).filter(|pod| pod.uid() == &**uid);
             let waits = pod.is_some_and(|pod| is_provisioning(cache, pod, node)) && !cache.is_node_lost(node);

@@ -101,7 +101,7 @@ impl Rules {
     }
 
     /// Whether a placed Pod with these rules influences where other Pods go.
-    pub fn affect_others(&self) -> bool {
+    pub(crate) fn affect_others(&self) -> bool {
         !(self.affinity.is_empty() && self.anti_affinity.is_empty() && self.preferred.is_empty())
     }
 

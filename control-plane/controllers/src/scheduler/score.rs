@@ -30,7 +30,7 @@ pub struct Score {
 }
 
 /// Scores a node that fits. O(PreferNoSchedule taints · tolerations).
-pub fn score(pod: &PodInfo, placement: &Placement, node: &NodeInfo) -> Score {
+pub(crate) fn score(pod: &PodInfo, placement: &Placement, node: &NodeInfo) -> Score {
     score_by(pod, placement, node, Keys::All)
 }
 

@@ -40,7 +40,7 @@ pub fn unschedulable(item: &Item<PodSummary>, message: &str, now: &Now) -> Optio
 }
 
 /// Nominates the node for the Pod and deletes the victims, each with its grace period.
-pub fn preempt(pod: &PodInfo, node: &str, victims: &[Arc<PodInfo>], now: &Now) -> Plan {
+pub(crate) fn preempt(pod: &PodInfo, node: &str, victims: &[Arc<PodInfo>], now: &Now) -> Plan {
     let mut nominated = pod.item.object.decode();
     let previous = nominated.status.get_or_insert_default().nominated_node_name.replace(node.to_owned());
     let mut plan =

@@ -32,19 +32,19 @@ impl Sim {
     }
 
     /// Stops a node's agent, and advances the clock until its lease has expired.
-    pub fn kill_node(&mut self, name: &str) {
+    pub(crate) fn kill_node(&mut self, name: &str) {
         self.dead_nodes.as_mut().expect("made by Sim::with_nodes").insert(name.to_owned());
         self.pass(lease_ttl());
         self.renew_leases();
     }
 
-    pub fn revive_node(&mut self, name: &str) {
+    pub(crate) fn revive_node(&mut self, name: &str) {
         self.dead_nodes.as_mut().expect("made by Sim::with_nodes").remove(name);
         self.renew_leases();
     }
 
     /// The Pods that an agent would start or stop now.
-    pub fn agent_work(&self) -> Vec<ObjectKey> {
+    pub(crate) fn agent_work(&self) -> Vec<ObjectKey> {
         let due = |pod: &Pod| {
             let Some(node) = &pod.spec.as_ref().unwrap().node_name else { return false };
             let alive = self.dead_nodes.as_ref().is_none_or(|dead| !dead.contains(node));

@@ -28,7 +28,7 @@ impl Sim {
     }
 
     /// Creates an object, unless admission refuses it or its name is taken.
-    pub fn try_create(&mut self, object: impl Into<AnyObject>) -> Written {
+    pub(crate) fn try_create(&mut self, object: impl Into<AnyObject>) -> Written {
         self.commit(vec![Write::Create(object.into())])
     }
 

@@ -63,7 +63,7 @@ pub fn deployment(name: &str, replicas: i32, cpu: &str) -> Deployment {
 }
 
 /// A cache with the kinds and indexes of all controllers, filled by hand: for testing a planner alone.
-pub struct World {
+pub(crate) struct World {
     pub cache: Cache,
 }
 

@@ -23,7 +23,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use fixtures::{World, admission, deployment, node, object, pod};
+pub(crate) use fixtures::World;
+pub use fixtures::{admission, deployment, node, object, pod};
 use futures::FutureExt as _;
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::{Node, Pod};
@@ -42,7 +43,7 @@ pub fn stored(store: &Store, kind: Resource) -> Vec<Arc<Versioned>> {
 }
 
 /// The feature level of a new cluster.
-pub fn latest_level() -> u32 {
+pub(crate) fn latest_level() -> u32 {
     trellis_store::FEATURE_LEVEL
 }
 
@@ -94,12 +95,12 @@ impl Sim {
     }
 
     /// Lets every Node renew its lease until [`Sim::kill_node`].
-    pub fn with_live_nodes(self) -> Self {
+    pub(crate) fn with_live_nodes(self) -> Self {
         Self { dead_nodes: Some(BTreeSet::new()), ..self }
     }
 
     /// Like [`Sim::new`], at an older feature level.
-    pub fn at_level(level: u32) -> Self {
+    pub(crate) fn at_level(level: u32) -> Self {
         Self::with_controllers(level, |_| true)
     }
 
@@ -131,7 +132,7 @@ impl Sim {
         sim
     }
 
-    pub fn set_feature_level(&mut self, level: u32) {
+    pub(crate) fn set_feature_level(&mut self, level: u32) {
         let raise = Command::new(1, vec![Op::SetFeatureLevel(level)]);
         assert!(self.backend.propose(raise).now_or_never().unwrap().unwrap().done().is_some());
         self.engine.start(level, &self.now);
@@ -144,7 +145,7 @@ impl Sim {
     }
 
     /// A new leader takes over. Pending transactions and the controllers' private state are lost.
-    pub fn restart_leader(&mut self) {
+    pub(crate) fn restart_leader(&mut self) {
         self.pending.clear();
         self.leaders += 1;
         let store = self.backend.store();
@@ -247,11 +248,11 @@ impl Sim {
         self.list()
     }
 
-    pub fn get_deployment(&self, name: &str) -> Deployment {
+    pub(crate) fn get_deployment(&self, name: &str) -> Deployment {
         self.find("default", name).unwrap()
     }
 
-    pub fn get_node(&self, name: &str) -> Node {
+    pub(crate) fn get_node(&self, name: &str) -> Node {
         self.find("", name).unwrap()
     }
 
@@ -283,7 +284,7 @@ impl Sim {
     }
 
     /// One planned transaction is committed and reported.
-    pub fn commit_pending(&mut self, index: usize) {
+    pub(crate) fn commit_pending(&mut self, index: usize) {
         let transaction = self.pending.remove(index);
         self.commits += 1;
         self.writes += transaction.writes.len();
@@ -342,7 +343,7 @@ impl Sim {
     }
 
     /// Active Pods by node.
-    pub fn per_node(&self) -> BTreeMap<String, usize> {
+    pub(crate) fn per_node(&self) -> BTreeMap<String, usize> {
         let mut out = BTreeMap::new();
         for p in self.pods() {
             if p.metadata.deletion_timestamp.is_none()

@@ -18,7 +18,7 @@ use super::{Claim, Volume};
 use crate::reconcile::Write;
 
 /// The writes that create a volume on `node` and bind it.
-pub fn provision(claim: &Claim, class: &StorageClass, node: &str) -> [Write; 2] {
+pub(crate) fn provision(claim: &Claim, class: &StorageClass, node: &str) -> [Write; 2] {
     let volume = new_volume(claim, class, node);
     [claim.update(bound_claim(&claim.object, &volume)), Write::Create(volume.into())]
 }
@@ -62,7 +62,7 @@ pub(super) fn new_volume(claim: &Claim, class: &StorageClass, node: &str) -> Per
 }
 
 /// The write that asks an external provisioner for a volume; only a check if the claim has asked already.
-pub fn request_provisioning(claim: &Claim, class: &StorageClass, node: Option<&str>) -> Write {
+pub(crate) fn request_provisioning(claim: &Claim, class: &StorageClass, node: Option<&str>) -> Write {
     let mut new = claim.object.clone();
     for key in csi::STORAGE_PROVISIONER {
         annotate(&mut new.metadata, key, &class.provisioner);

@@ -56,7 +56,7 @@ impl Drivers {
     }
 
     /// Adds a provisioner if it is a CSI driver. Others need nothing on the node.
-    pub fn add_provisioner(&mut self, cache: &Cache, name: &str) {
+    pub(crate) fn add_provisioner(&mut self, cache: &Cache, name: &str) {
         let lists_it = |node: &CSINode| node.spec.drivers.iter().any(|entry| entry.name == name);
         if cache.get::<CSIDriver>("", name).is_some() || cache.all::<CSINode>().any(|node| lists_it(&node.object)) {
             self.add(cache, name);
@@ -70,7 +70,7 @@ impl Drivers {
     }
 
     /// Whether `wanted` would take the node over a limit. A claim that it already has counts once.
-    pub fn exceeds_limit(&self, node: &str, wanted: &[DriverClaim], present: &DriverClaims) -> bool {
+    pub(crate) fn exceeds_limit(&self, node: &str, wanted: &[DriverClaim], present: &DriverClaims) -> bool {
         self.0.iter().any(|(driver, nodes)| {
             let Some(Some(limit)) = nodes.get(node) else { return false };
             let new = wanted.iter().filter(|claim| claim.driver == *driver && !present.contains_key(claim)).count();
@@ -95,7 +95,7 @@ pub(super) fn nodes_with_room(cache: &Cache, claim: &Claim, class: &Item<Storage
 
 /// Whether a volume of the Pod is still being provisioned for this node. A provisioner that gives up removes the
 /// claim's selected node.
-pub fn is_provisioning(cache: &Cache, pod: &Item<PodSummary>, node: &str) -> bool {
+pub(crate) fn is_provisioning(cache: &Cache, pod: &Item<PodSummary>, node: &str) -> bool {
     let mut claims = pod.object.claim_names().filter_map(|name| cache.get(pod.namespace(), name));
     claims.any(|claim: &Claim| {
         let selected = claim.object.metadata.annotations.as_ref().and_then(|all| all.get(SELECTED_NODE));

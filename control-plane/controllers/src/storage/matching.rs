@@ -73,7 +73,7 @@ impl Mismatch {
     }
 
     /// The reason of the Event that reports it.
-    pub fn event_reason(&self) -> &'static str {
+    pub(crate) fn event_reason(&self) -> &'static str {
         match self.cause {
             Cause::Missing | Cause::Taken | Cause::DataDeleted | Cause::DirectoryReclaimed => "FailedBinding",
             _ => "VolumeMismatch",
@@ -156,13 +156,13 @@ impl Unbound {
     }
 
     /// Its class, if an external provisioner can make a volume for it.
-    pub fn external_class(&self) -> Option<&StorageClass> {
+    pub(crate) fn external_class(&self) -> Option<&StorageClass> {
         let class = &self.provisioner.as_ref()?.object;
         csi::is_external_provisioner(&class.provisioner).then_some(class)
     }
 
     /// The only node on which a volume may be provisioned.
-    pub fn selected_node(&self) -> Option<&str> {
+    pub(crate) fn selected_node(&self) -> Option<&str> {
         let node = self.claim.object.metadata.annotations.as_ref()?.get(SELECTED_NODE)?;
         Some(node.as_str()).filter(|node| !node.is_empty())
     }
@@ -182,7 +182,7 @@ impl Unbound {
     }
 
     /// Why no volume can be provisioned on the node, as part of a scheduling message.
-    pub fn provisioning_refusal(&self, host: Host<'_>) -> Option<String> {
+    pub(crate) fn provisioning_refusal(&self, host: Host<'_>) -> Option<String> {
         let class = self.provisioner.as_ref().map(|class| &class.object);
         if !class.is_some_and(|class| allows_topology(class, host.labels)) {
             return Some("node(s) didn't find available persistent volumes to bind".to_owned());

@@ -12,13 +12,16 @@ mod requirements;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-pub use bind::{bind, bound_claim, mark_bound, provision, reference, request_provisioning};
+pub use bind::{bind, bound_claim, mark_bound, reference};
+pub(crate) use bind::{provision, request_provisioning};
 pub use clone::without_chosen_node;
-pub use csi::{DriverClaim, DriverClaims, is_provisioning};
+pub(crate) use csi::is_provisioning;
+pub use csi::{DriverClaim, DriverClaims};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 pub use matching::{Mismatch, Unbound};
+pub use requirements::Requirements;
+pub(crate) use requirements::Rival;
 pub(crate) use requirements::is_reachable;
-pub use requirements::{Requirements, Rival};
 pub use trellis_apiserver::queries::default_class;
 use trellis_model::capabilities::is_outdated;
 use trellis_model::storage::{self, BIND_COMPLETED, volume_class};
@@ -51,11 +54,11 @@ pub type Claim = Arc<Item<PersistentVolumeClaim>>;
 pub type Volume = Arc<Item<PersistentVolume>>;
 
 /// Pods by `namespace/claim`.
-pub const PODS_BY_CLAIM: Index<PodSummary> =
+pub(crate) const PODS_BY_CLAIM: Index<PodSummary> =
     Index::new("claim", |pod| pod.object.claim_names().map(|claim| format!("{}/{claim}", pod.namespace())).collect());
 
 /// Volumes by the `namespace/claim` in their `claimRef`, and by class if they have none.
-pub const VOLUMES_BY_OFFER: Index<PersistentVolume> = Index::new("offer", |volume| {
+pub(crate) const VOLUMES_BY_OFFER: Index<PersistentVolume> = Index::new("offer", |volume| {
     let text = |value: &Option<String>| value.clone().unwrap_or_default();
     match volume.object.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()) {
         None => vec![volume_class(&volume.object).to_owned()],
@@ -64,11 +67,11 @@ pub const VOLUMES_BY_OFFER: Index<PersistentVolume> = Index::new("offer", |volum
 });
 
 /// Volumes by the provisioned directory that their data is in.
-pub const VOLUMES_BY_DIRECTORY: Index<PersistentVolume> =
+pub(crate) const VOLUMES_BY_DIRECTORY: Index<PersistentVolume> =
     Index::new("directory", |volume| storage::directory_name(&volume.object).into_iter().collect());
 
 /// Claims by `spec.volumeName`.
-pub const CLAIMS_BY_VOLUME: Index<PersistentVolumeClaim> =
+pub(crate) const CLAIMS_BY_VOLUME: Index<PersistentVolumeClaim> =
     Index::new("volume", |claim| storage::volume_name(&claim.object).map(str::to_owned).into_iter().collect());
 
 /// The Pods that refer to a claim.
@@ -91,7 +94,10 @@ pub fn claim_of<'a>(cache: &'a Cache, volume: &PersistentVolume) -> Option<&'a C
 }
 
 /// The other volumes that have the same provisioned directory.
-pub fn sharing_directory<'a>(cache: &'a Cache, volume: &'a Item<PersistentVolume>) -> impl Iterator<Item = &'a Volume> {
+pub(crate) fn sharing_directory<'a>(
+    cache: &'a Cache,
+    volume: &'a Item<PersistentVolume>,
+) -> impl Iterator<Item = &'a Volume> {
     let directory = storage::directory_name(&volume.object).unwrap_or_default();
     let others = cache.indexed(&VOLUMES_BY_DIRECTORY, &directory).filter(|other| other.name() != volume.name());
     others.filter(|other| storage::share_directory(&volume.object, &other.object))

@@ -34,7 +34,7 @@ pub struct Requirements {
 
 /// Another Pod that refers to one of the Pod's ReadWriteOncePod claims.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Rival {
+pub(crate) struct Rival {
     /// Its namespace and name.
     pub pod: (Arc<str>, Arc<str>),
     /// The claim's name.
@@ -126,17 +126,17 @@ impl Requirements {
     }
 
     /// What the Pod takes of its node's limits on volumes.
-    pub fn driver_claims(&self) -> &[DriverClaim] {
+    pub(crate) fn driver_claims(&self) -> &[DriverClaim] {
         &self.driver_claims
     }
 
     /// Whether a node that has `present` cannot take the Pod's volumes too.
-    pub fn exceeds_limit(&self, node: &str, present: &DriverClaims) -> bool {
+    pub(crate) fn exceeds_limit(&self, node: &str, present: &DriverClaims) -> bool {
         self.drivers.exceeds_limit(node, &self.driver_claims, present)
     }
 
     /// Whether the Pod must wait for a clone or an external provisioner after [`Requirements::writes`].
-    pub fn needs_provisioner(&self, host: Host<'_>) -> bool {
+    pub(crate) fn needs_provisioner(&self, host: Host<'_>) -> bool {
         let mut choices = self.unbound.iter().zip(self.choose(host).unwrap_or_default());
         choices.any(|(unbound, chosen)| {
             chosen.is_none() && (unbound.external_class().is_some() || unbound.source.is_some())
@@ -144,7 +144,7 @@ impl Requirements {
     }
 
     /// The Pod cannot run while one of these is on a node. The scheduler knows that, also of bindings in flight.
-    pub fn rivals(&self) -> &[Rival] {
+    pub(crate) fn rivals(&self) -> &[Rival] {
         &self.rivals
     }
 

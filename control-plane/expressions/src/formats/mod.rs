@@ -47,7 +47,7 @@ pub fn check_for(format: &str) -> Option<Check> {
     Some(check)
 }
 
-pub fn decode_base64(text: &str) -> Option<Vec<u8>> {
+pub(crate) fn decode_base64(text: &str) -> Option<Vec<u8>> {
     const LIKE_GO: GeneralPurpose = GeneralPurpose::new(
         &base64::alphabet::STANDARD,
         GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true),
@@ -60,7 +60,7 @@ fn is_hex(text: &str, digits: usize) -> bool {
 }
 
 /// A number of ASCII digits only: `parse` alone also takes a sign.
-pub fn decimal<T: std::str::FromStr>(text: &str) -> Option<T> {
+pub(crate) fn decimal<T: std::str::FromStr>(text: &str) -> Option<T> {
     text.bytes().all(|byte| byte.is_ascii_digit()).then(|| text.parse().ok())?
 }
 

@@ -8,7 +8,7 @@ use trellis_model::duration::{self, Syntax};
 use super::decimal;
 
 pub const SECOND: i64 = 1_000_000_000;
-pub const MINUTE: i64 = 60 * SECOND;
+pub(crate) const MINUTE: i64 = 60 * SECOND;
 pub const HOUR: i64 = 60 * MINUTE;
 const EPOCH: DateTime = civil::datetime(1970, 1, 1, 0, 0, 0, 0);
 
@@ -26,14 +26,14 @@ fn numbers<const N: usize>(text: &str, separator: char, widths: [usize; N]) -> O
 }
 
 /// Midnight UTC of `YYYY-MM-DD`.
-pub fn parse_date(text: &str) -> Option<i128> {
+pub(crate) fn parse_date(text: &str) -> Option<i128> {
     let [year, month, day] = numbers(text, '-', [4, 2, 2])?;
     let date = Date::new(year, month as i8, day as i8).ok()?;
     Some(date.to_datetime(Time::midnight()).duration_since(EPOCH).as_nanos())
 }
 
 /// A time of RFC 3339.
-pub fn parse_date_time(text: &str) -> Option<i128> {
+pub(crate) fn parse_date_time(text: &str) -> Option<i128> {
     let (date, time) = text.split_once(['T', 't'])?;
     let (clock, mut zone) = time.split_at_checked(8)?;
     let [hour @ 0..24, minute @ 0..60, second @ 0..60] = numbers(clock, ':', [2, 2, 2])?.map(i64::from) else {
@@ -52,7 +52,7 @@ pub fn parse_date_time(text: &str) -> Option<i128> {
 }
 
 /// `+HH:MM` or `-HH:MM` in nanoseconds.
-pub fn parse_offset(text: &str) -> Option<i64> {
+pub(crate) fn parse_offset(text: &str) -> Option<i64> {
     let [hours @ 0..=24, minutes @ 0..60] = numbers(text.strip_prefix(['+', '-'])?, ':', [2, 2])?.map(i64::from) else {
         return None;
     };
@@ -61,7 +61,7 @@ pub fn parse_offset(text: &str) -> Option<i64> {
 }
 
 /// The date and time in UTC.
-pub fn to_civil(nanos: i128) -> Option<DateTime> {
+pub(crate) fn to_civil(nanos: i128) -> Option<DateTime> {
     let second = i128::from(SECOND);
     let seconds = i64::try_from(nanos.div_euclid(second)).ok()?;
     EPOCH.checked_add(SignedDuration::new(seconds, nanos.rem_euclid(second) as i32)).ok()
@@ -73,12 +73,12 @@ fn fraction_of(unit: i64, digits: &str) -> i64 {
 }
 
 /// A duration such as `-1h30.5m`, in nanoseconds.
-pub fn parse_duration(text: &str) -> Option<i64> {
+pub(crate) fn parse_duration(text: &str) -> Option<i64> {
     duration::parse(text, Syntax::Go).ok()?.as_nanos().try_into().ok()
 }
 
 /// The format `duration`, which also takes days, weeks and words, as in `1 week 2d`. Other text is skipped.
-pub fn parse_schema_duration(text: &str) -> Option<i64> {
+pub(crate) fn parse_schema_duration(text: &str) -> Option<i64> {
     const UNITS: [(&[&str], &str, i64); 8] = [
         (&["ns"], "nano", 1),
         (&["us", "µs"], "micro", 1_000),

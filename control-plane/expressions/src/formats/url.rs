@@ -105,7 +105,7 @@ impl<'t> Url<'t> {
         Ok(())
     }
 
-    pub fn escaped_path(&self) -> Cow<'t, str> {
+    pub(crate) fn escaped_path(&self) -> Cow<'t, str> {
         if consists_of(self.path, "-_.~$&+,/:;=@!'()*[]%") {
             return self.path.into();
         }
@@ -113,7 +113,7 @@ impl<'t> Url<'t> {
     }
 
     /// The decoded names and values. Malformed pairs are skipped.
-    pub fn query_pairs(&self) -> impl Iterator<Item = (String, String)> + use<'t> {
+    pub(crate) fn query_pairs(&self) -> impl Iterator<Item = (String, String)> + use<'t> {
         let decode = |text: &str| percent_decode_str(&text.replace('+', " ")).decode_utf8_lossy().into_owned();
         let pairs =
             self.query.split('&').filter(|pair| !pair.is_empty() && !pair.contains(';') && has_valid_escapes(pair));

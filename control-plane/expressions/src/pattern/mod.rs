@@ -109,7 +109,7 @@ impl Compiler {
     }
 
     /// For a pattern that is only known when an expression runs.
-    pub fn for_computed() -> Self {
+    pub(crate) fn for_computed() -> Self {
         Self::new(false, MAX_COMPUTED_BYTES)
     }
 

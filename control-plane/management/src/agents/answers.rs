@@ -21,7 +21,7 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
 pub type AgentChannel = MapResponse<Channel, fn(http::Response<Body>) -> http::Response<Body>>;
 
 /// Drops the details of a refusal that are not base64: tonic panics over them, which would end this member.
-pub fn readable(channel: Channel) -> AgentChannel {
+pub(crate) fn readable(channel: Channel) -> AgentChannel {
     MapResponse::new(channel, without_unreadable)
 }
 

@@ -31,7 +31,7 @@ pub(super) enum Destination {
 }
 
 impl Destination {
-    pub fn cancel_on_drop(&self) -> Option<Box<dyn Send>> {
+    pub(crate) fn cancel_on_drop(&self) -> Option<Box<dyn Send>> {
         match self {
             Self::Directory(_) => None,
             Self::S3 { bucket, .. } => Some(Box::new(bucket.cancel_on_drop())),
@@ -81,7 +81,7 @@ impl Destination {
     }
 
     /// Frees what a failed run has left in a repository. A partial file or upload removes itself.
-    pub fn clean_up(
+    pub(crate) fn clean_up(
         &self,
         names: &Names,
         started: Timestamp,
@@ -103,7 +103,7 @@ impl Destination {
         catalog.prune_unused_packs()
     }
 
-    pub fn path_of(&self, name: &str) -> String {
+    pub(crate) fn path_of(&self, name: &str) -> String {
         match self {
             Self::Directory(directory) => directory.path.join(name).display().to_string(),
             Self::S3 { prefix, .. } => prefix.join(name).to_string(),

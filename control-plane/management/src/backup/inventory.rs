@@ -52,7 +52,7 @@ impl Group {
     }
 
     /// The volumes in slices that an agent of any release can read under one freeze.
-    pub fn exports(&self) -> Vec<&[BackupVolume]> {
+    pub(crate) fn exports(&self) -> Vec<&[BackupVolume]> {
         self.sets.iter().flat_map(|set| set.volumes.chunks(MAX_VOLUMES_PER_EXPORT)).collect()
     }
 }
@@ -174,7 +174,7 @@ impl Inventory {
     }
 
     /// The volumes to read.
-    pub fn into_groups(self) -> Vec<Group> {
+    pub(crate) fn into_groups(self) -> Vec<Group> {
         let mut groups: Vec<Group> = Vec::new();
         for set in self.sets {
             let mut joined = Group { sets: Vec::new(), names: set.groups.clone() };

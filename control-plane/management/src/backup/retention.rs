@@ -27,16 +27,16 @@ pub(super) struct Retention {
 }
 
 impl Retention {
-    pub fn is_off(self) -> bool {
+    pub(crate) fn is_off(self) -> bool {
         self.keep == KEEP_ALL_BACKUPS
     }
 
-    pub fn exempts(self, started: Timestamp) -> bool {
+    pub(crate) fn exempts(self, started: Timestamp) -> bool {
         self.exempt_until.is_some_and(|until| started.as_second() <= until)
     }
 
     /// The backups that may be deleted early to make room, oldest first. The last complete one is never among them.
-    pub fn expirable(self, mut listed: Vec<Stored>) -> Vec<Stored> {
+    pub(crate) fn expirable(self, mut listed: Vec<Stored>) -> Vec<Stored> {
         listed.sort_by_key(|backup| backup.started);
         if let Some(last_complete) = listed.iter().rposition(|backup| backup.kind == Kind::Complete) {
             listed.remove(last_complete);
@@ -64,7 +64,7 @@ pub(super) struct Names {
 
 impl Names {
     /// Clusters can have the same name, but not the same CA.
-    pub fn of_cluster(ca_pem: &str) -> Self {
+    pub(crate) fn of_cluster(ca_pem: &str) -> Self {
         let hash = Sha256::digest(ca_pem);
         let cluster: String = hash[..4].iter().map(|byte| format!("{byte:02x}")).collect();
         Self { prefix: format!("trellis-{cluster}-") }

@@ -104,7 +104,7 @@ impl Room {
     }
 
     /// Makes room for a file whose size is known.
-    pub fn make_for_file(&mut self, file: &File, bytes: u64, content: Content) -> io::Result<()> {
+    pub(crate) fn make_for_file(&mut self, file: &File, bytes: u64, content: Content) -> io::Result<()> {
         self.make(|| Disk::of(file), bytes.saturating_add(STEP_BYTES), content)
     }
 

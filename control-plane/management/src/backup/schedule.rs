@@ -26,7 +26,7 @@ const RETENTION_KEY: &str = "settings/backup-retention";
 const MAX_RETRIES: u32 = 2;
 const RETRY_SECONDS: i64 = 60;
 /// How many omitted volumes a run names.
-pub const MAX_OMITTED: usize = 20;
+pub(crate) const MAX_OMITTED: usize = 20;
 const MAX_DETAIL_BYTES: usize = 256;
 
 /// One attempt.
@@ -178,7 +178,7 @@ impl Record {
         store.sys_get(KEY).and_then(|entry| serde_json::from_slice(&entry.value).ok()).unwrap_or_default()
     }
 
-    pub fn to_op(&self) -> serde_json::Result<Op> {
+    pub(crate) fn to_op(&self) -> serde_json::Result<Op> {
         Ok(Op::SysPut { key: KEY.to_owned(), when: SysWhen::Always, value: serde_json::to_vec(self)?.into() })
     }
 

@@ -62,7 +62,7 @@ impl Entry {
 
     /// The entry after a node has offered an image under its name; `None` if it stays. `is_held` tells whether any node
     /// still has the entry's image.
-    pub fn after_offer(&self, offer: &Entry, is_held: impl FnOnce() -> bool) -> Option<Entry> {
+    pub(crate) fn after_offer(&self, offer: &Entry, is_held: impl FnOnce() -> bool) -> Option<Entry> {
         // Knowing the content digest proves that the node has the image. Its ID is no secret.
         if (&offer.id, &offer.content_digest) == (&self.id, &self.content_digest) {
             let mut merged = self.clone();
@@ -80,7 +80,7 @@ impl Entry {
     }
 
     /// The entry as a node may see it, with only the grants that it holds; `None` if it may not copy the image.
-    pub fn for_node(&self, claimed: &[String], assignment: &Assignment) -> Option<SharedImage> {
+    pub(crate) fn for_node(&self, claimed: &[String], assignment: &Assignment) -> Option<SharedImage> {
         let holds = |grant: &String| match grant.split(':').collect::<Vec<_>>()[..] {
             _ if assignment.is_spare || self.all_nodes => true,
             ["namespace", namespace] => assignment.namespaces.contains(namespace),

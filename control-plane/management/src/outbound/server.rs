@@ -106,12 +106,16 @@ trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 impl Server {
-    pub fn of_service(dialer: &Dialer, service: ServicePort, tls: Arc<ClientConfig>) -> Result<Arc<Self>, Error> {
+    pub(crate) fn of_service(
+        dialer: &Dialer,
+        service: ServicePort,
+        tls: Arc<ClientConfig>,
+    ) -> Result<Arc<Self>, Error> {
         let host = service.host();
         Self::new(dialer, &host, &format!("{host}:{}", service.port), Some(service), Vec::new(), tls)
     }
 
-    pub fn of_url(dialer: &Dialer, url: &url::Url, tls: Arc<ClientConfig>) -> Result<Arc<Self>, Error> {
+    pub(crate) fn of_url(dialer: &Dialer, url: &url::Url, tls: Arc<ClientConfig>) -> Result<Arc<Self>, Error> {
         let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
         let backend = Backend::Host { host: host.to_owned(), port: url.port().unwrap_or(443) };
         Self::new(dialer, host, url.authority(), None, vec![backend], tls)
@@ -139,7 +143,7 @@ impl Server {
         Ok(server)
     }
 
-    pub fn unused_for(&self) -> Duration {
+    pub(crate) fn unused_for(&self) -> Duration {
         self.state().used_at.elapsed()
     }
 

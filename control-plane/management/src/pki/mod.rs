@@ -16,7 +16,8 @@ use trellis_proto::tls::Credentials;
 
 pub use self::administrators::Holder;
 pub use self::people::{UnknownName, issue_user};
-pub use self::revoked::{close_on_revocation, refuse_revoked};
+pub use self::revoked::close_on_revocation;
+pub(crate) use self::revoked::refuse_revoked;
 pub use self::users::Evidence;
 use crate::ClusterOps;
 

@@ -21,7 +21,7 @@ const CHECK_PERIOD: Duration = Duration::from_millis(500);
 /// # Errors
 /// [`ApiError::Unauthenticated`], [`ApiError::Forbidden`], and [`ApiError::Unavailable`] if the refusal cannot be
 /// confirmed.
-pub async fn refuse_revoked(ops: &Ops, peer: &PeerInfo) -> Result<(), ApiError> {
+pub(crate) async fn refuse_revoked(ops: &Ops, peer: &PeerInfo) -> Result<(), ApiError> {
     if refusal(ops.store(), peer).is_none() {
         return Ok(());
     }

@@ -61,7 +61,7 @@ impl Records {
     }
 
     /// Drops the records that the backup has a later version of.
-    pub fn retain_current(&mut self, backup: &Store) {
+    pub(crate) fn retain_current(&mut self, backup: &Store) {
         let is_current = |key: &String, own: &mut SysValue| {
             backup.sys_get(key).is_none_or(|backed_up| backed_up.revision <= own.revision)
         };
@@ -107,7 +107,7 @@ impl Records {
     }
 
     /// A token that the member does not know may have been used, so it is deleted.
-    pub fn of_join_tokens(&self, restored: &Store) -> Vec<Op> {
+    pub(crate) fn of_join_tokens(&self, restored: &Store) -> Vec<Op> {
         let mut writes = Vec::new();
         for (key, _) in restored.sys_list(names::TOKENS) {
             match self.join_tokens.get(&key) {

@@ -181,7 +181,7 @@ impl VolumeOps {
 
 impl Capture {
     /// The volumes that have failed since the last call, other than the one being sent.
-    pub fn take_failures(&mut self) -> Failures {
+    pub(crate) fn take_failures(&mut self) -> Failures {
         std::mem::take(&mut self.failures)
     }
 
@@ -222,7 +222,7 @@ impl Capture {
     }
 
     /// Asks for the next volume, and returns its name. Those that keep Pods frozen come first, and local copies last.
-    pub async fn next_volume(&mut self) -> Option<String> {
+    pub(crate) async fn next_volume(&mut self) -> Option<String> {
         let (position, index) = loop {
             let first = |state| {
                 let mut ready = self.waiting.iter().enumerate().filter(|(_, call)| !call.is_copying);
@@ -252,7 +252,7 @@ impl Capture {
     }
 
     /// The next part of the archive that [`Self::next_volume`] asked for, or `None` once it is complete.
-    pub async fn next_chunk(&mut self) -> Result<Option<Bytes>, Unreadable> {
+    pub(crate) async fn next_chunk(&mut self) -> Result<Option<Bytes>, Unreadable> {
         let others_are_frozen = self.waiting.iter().any(|call| call.find(State::Frozen).is_some());
         let limit = if others_are_frozen { stretched(STALL_TIMEOUT) } else { Duration::MAX };
         let mut call = self.sending.take().ok_or(VolumeError::Truncated)?;
@@ -286,13 +286,13 @@ impl Capture {
     }
 
     /// How long the capture may wait for whoever takes the archives.
-    pub fn stall_timeout(&self) -> Duration {
+    pub(crate) fn stall_timeout(&self) -> Duration {
         let is_held = |call: &Call| call.is_copying || call.find(State::Frozen).or(call.find(State::Held)).is_some();
         let holds_pods = self.is_sending_directly || self.waiting.iter().chain(&self.sending).any(is_held);
         if holds_pods { STALL_TIMEOUT } else { COPY_STALL_TIMEOUT }
     }
 
-    pub fn into_report(self) -> ExportReport {
+    pub(crate) fn into_report(self) -> ExportReport {
         self.report
     }
 }

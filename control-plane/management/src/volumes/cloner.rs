@@ -66,7 +66,7 @@ pub(super) enum CloneError {
 
 impl CloneError {
     /// Only the copy shows whether data fits a size limit, because file systems allocate differently.
-    pub fn of_copy(cause: VolumeError, volume: &PersistentVolume, used_bytes: u64) -> Self {
+    pub(crate) fn of_copy(cause: VolumeError, volume: &PersistentVolume, used_bytes: u64) -> Self {
         if !storage::is_size_limited(volume) || !cause.is_disk_full() {
             return Self::Copy(cause);
         }

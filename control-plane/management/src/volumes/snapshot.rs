@@ -54,7 +54,7 @@ impl Snapshot {
     }
 
     /// The volume that is bound to a claim.
-    pub fn volume_of(&self, namespace: &str, claim: &str) -> Option<&Volume> {
+    pub(crate) fn volume_of(&self, namespace: &str, claim: &str) -> Option<&Volume> {
         let mut bound = self.volumes.iter().filter(|volume| storage::volume_phase(&volume.object) != "Released");
         bound.find(|volume| claim_of(volume).is_some_and(|found| found.0 == namespace && found.1 == claim))
     }

@@ -47,7 +47,7 @@ impl<'a> Transaction<'a> {
     }
 
     /// Assigns a Pod to another node, where it starts afresh under the same UID.
-    pub fn rebind(&mut self, pod: &Item<Pod>, node: &str) -> Result<(), ApiError> {
+    pub(crate) fn rebind(&mut self, pod: &Item<Pod>, node: &str) -> Result<(), ApiError> {
         let mut moved = pod.object.clone();
         moved.spec.get_or_insert_default().node_name = Some(node.to_owned());
         let PodStatus { mut conditions, qos_class, resources, .. } = moved.status.take().unwrap_or_default();
@@ -80,7 +80,7 @@ impl<'a> Transaction<'a> {
     }
 
     /// An Event about the claim in `claimRef`. It is left out if it cannot be created.
-    pub fn claim_event(&mut self, volume: &Volume, reason: &'static str, message: String, warning: bool) {
+    pub(crate) fn claim_event(&mut self, volume: &Volume, reason: &'static str, message: String, warning: bool) {
         let Some(claim) = volume.object.spec.as_ref().and_then(|spec| spec.claim_ref.clone()) else { return };
         let now = Now::read();
         let name = event_name(claim.name.as_deref().unwrap_or_default(), &format!("{:016x}", rand::random::<u64>()));
@@ -93,7 +93,7 @@ impl<'a> Transaction<'a> {
     }
 
     /// Returns false after a conflict.
-    pub async fn commit(mut self) -> Result<bool, ApiError> {
+    pub(crate) async fn commit(mut self) -> Result<bool, ApiError> {
         if self.writes.iter().all(|write| matches!(write, Op::Check { .. })) {
             return Ok(true);
         }

@@ -10,7 +10,7 @@ use crate::ObjectKey;
 
 /// See the module. A change costs O(log objects), whatever is asked O(log objects + answers).
 #[derive(Debug, Default)]
-pub struct OwnerGraph {
+pub(crate) struct OwnerGraph {
     metas: BTreeMap<ObjectKey, Arc<Meta>>,
     uids: HashMap<Arc<str>, ObjectKey>,
     dependents: HashMap<Arc<str>, BTreeSet<ObjectKey>>,
@@ -38,7 +38,7 @@ impl OwnerGraph {
     }
 
     /// The objects of a kind, by namespace and name.
-    pub fn of_kind(&self, kind: Resource) -> impl Iterator<Item = (&ObjectKey, &Arc<Meta>)> {
+    pub(crate) fn of_kind(&self, kind: Resource) -> impl Iterator<Item = (&ObjectKey, &Arc<Meta>)> {
         self.metas.range(ObjectKey::new(kind, "", "")..).take_while(move |(key, _)| key.kind == kind)
     }
 

@@ -30,7 +30,7 @@ impl Cache {
     }
 
     /// How many Pods the counters that have been read so far stood for.
-    pub fn pods_counted(&self) -> u64 {
+    pub(crate) fn pods_counted(&self) -> u64 {
         self.pods_counted.load(Ordering::Relaxed)
     }
 

@@ -21,7 +21,7 @@ impl AnyItem {
         Self(Arc::new(Arc::new(Item { revision, object })))
     }
 
-    pub fn downcast<T: Cached>(&self) -> Option<&Arc<Item<T>>> {
+    pub(crate) fn downcast<T: Cached>(&self) -> Option<&Arc<Item<T>>> {
         debug_assert!(TypeId::of::<T>() != TypeId::of::<Pod>(), "Pods are cached as PodSummary");
         debug_assert!(TypeId::of::<T>() != TypeId::of::<CustomResourceDefinition>(), "use CrdSummary");
         self.0.downcast_ref()
@@ -100,7 +100,7 @@ impl IndexEntries {
 }
 
 /// Objects of one kind, by namespace and name.
-pub struct TypedStore {
+pub(crate) struct TypedStore {
     pub(super) wrap: Wrap,
     pub(super) unwrap: Unwrap,
     items: BTreeMap<Name, BTreeMap<Name, AnyItem>>,

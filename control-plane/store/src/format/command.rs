@@ -14,7 +14,7 @@ pub const MAX_TRANSACTION_BYTES: usize = 8 * 1024 * 1024;
 /// Longest request id: a uuid with a caller's name before it, with room to spare.
 pub const MAX_REQUEST_ID_BYTES: usize = 256;
 /// Longest key text of any object or system entry.
-pub const MAX_KEY_BYTES: usize = 1_024;
+pub(crate) const MAX_KEY_BYTES: usize = 1_024;
 
 /// First byte of an encoded command.
 const FORMAT: u8 = 1;

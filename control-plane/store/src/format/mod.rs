@@ -11,9 +11,10 @@ mod outcome;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use command::MAX_KEY_BYTES;
 pub use command::{
-    Command, CommandDecodeError, LimitExceeded, MAX_KEY_BYTES, MAX_OBJECT_BYTES, MAX_REQUEST_ID_BYTES,
-    MAX_TRANSACTION_BYTES, MAX_TRANSACTION_OPS, Op, SysWhen, When,
+    Command, CommandDecodeError, LimitExceeded, MAX_OBJECT_BYTES, MAX_REQUEST_ID_BYTES, MAX_TRANSACTION_BYTES,
+    MAX_TRANSACTION_OPS, Op, SysWhen, When,
 };
 pub use key::Key;
 pub use object::{Index, Stored, Versioned, splice_revision};

@@ -8,7 +8,7 @@ use trellis_model::k8s_openapi::api::core::v1::Pod;
 use super::status::{agent_status, status};
 
 /// An agent's own error unchanged, or an error that names the node if the connection broke.
-pub fn explain(node: &str, refused: Status) -> Status {
+pub(crate) fn explain(node: &str, refused: Status) -> Status {
     agent_status(AgentError::of_call(node, refused))
 }
 

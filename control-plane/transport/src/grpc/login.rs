@@ -51,7 +51,7 @@ fn is_self_authorizing(path: &str) -> bool {
 ///
 /// # Errors
 /// UNAUTHENTICATED for a bad credential, PERMISSION_DENIED.
-pub async fn log_in(ops: &Ops, request: http::Request<Body>) -> Result<http::Request<Body>, Status> {
+pub(crate) async fn log_in(ops: &Ops, request: http::Request<Body>) -> Result<http::Request<Body>, Status> {
     let (mut head, body) = request.into_parts();
     let caller = ops.authenticate(&head.headers, &head.extensions).await.map_err(status)?;
     let path = head.uri.path();

@@ -38,7 +38,7 @@ const HEAD_BYTES: usize = 5;
 const READ_TIME: Duration = Duration::from_secs(5);
 
 /// What a call holds until it is answered.
-pub type Held = Arc<Mutex<Option<Permit>>>;
+pub(crate) type Held = Arc<Mutex<Option<Permit>>>;
 
 /// Authenticates a call, and runs it within its client's limits and fair share.
 ///
@@ -108,7 +108,10 @@ fn caller_of(request: &http::Request<Body>) -> Option<Caller> {
 ///
 /// # Errors
 /// UNAUTHENTICATED for another call than Join or RenewExpired, RESOURCE_EXHAUSTED, DEADLINE_EXCEEDED.
-pub async fn take_in(limits: &Limits, request: http::Request<Body>) -> Result<(http::Request<Body>, Held), Status> {
+pub(crate) async fn take_in(
+    limits: &Limits,
+    request: http::Request<Body>,
+) -> Result<(http::Request<Body>, Held), Status> {
     match caller_of(&request) {
         Some(Caller::Peer(Identity::Member(_))) => Ok((request, Held::default())),
         Some(caller) => {

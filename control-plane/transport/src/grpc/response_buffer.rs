@@ -31,7 +31,7 @@ pub fn answer<T: prost::Message>(
 }
 
 /// Ties what the answer holds to its body, which goes when it was sent or nobody waits for it any more.
-pub fn until_sent(mut response: http::Response<Body>) -> http::Response<Body> {
+pub(crate) fn until_sent(mut response: http::Response<Body>) -> http::Response<Body> {
     match response.extensions_mut().remove::<Unsent>() {
         Some(unsent) => response.map(|body| {
             Body::new(body.map_frame(move |frame| {

@@ -33,7 +33,7 @@ impl Class {
         }
     }
 
-    pub fn weight(self) -> u32 {
+    pub(crate) fn weight(self) -> u32 {
         match self {
             Self::Nodes => 8,
             Self::Administrators | Self::Users => 4,
@@ -67,7 +67,7 @@ impl Client {
     }
 
     /// For a request that reads or writes one Lease.
-    pub fn electing(caller: &Caller) -> Self {
+    pub(crate) fn electing(caller: &Caller) -> Self {
         match Self::of(caller) {
             node @ Self { class: Class::Nodes, .. } => node,
             user => Self { class: Class::LeaderElection, ..user },
@@ -75,7 +75,7 @@ impl Client {
     }
 
     /// One client for each IP address.
-    pub fn unauthenticated(address: &str) -> Self {
+    pub(crate) fn unauthenticated(address: &str) -> Self {
         let name = address.parse().map_or_else(|_| address.to_owned(), |socket: SocketAddr| socket.ip().to_string());
         Self { class: Class::Unauthenticated, name }
     }

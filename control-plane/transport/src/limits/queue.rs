@@ -141,7 +141,7 @@ impl<W> Queue<W> {
         id
     }
 
-    pub fn leave(&mut self, id: FlowId, now: Instant) {
+    pub(crate) fn leave(&mut self, id: FlowId, now: Instant) {
         let Some(flow) = self.flows.get_mut(&id) else { return };
         flow.requests -= 1;
         if flow.requests == 0 && !flow.lingering {
@@ -192,7 +192,7 @@ impl<W> Queue<W> {
     }
 
     /// For work outside a step.
-    pub fn charge(&mut self, id: FlowId, cost: Duration) {
+    pub(crate) fn charge(&mut self, id: FlowId, cost: Duration) {
         self.spent += cost;
         self.update(id, |flow, class, _| {
             flow.virtual_time += cost;
@@ -219,7 +219,7 @@ impl<W> Queue<W> {
     }
 
     /// Starts a round, and returns the steps to wake, in order. One that is never polled holds up nothing.
-    pub fn next_round(&mut self, now: Instant) -> Vec<(W, Verdict)> {
+    pub(crate) fn next_round(&mut self, now: Instant) -> Vec<(W, Verdict)> {
         // Receiving and authenticating a flood happens outside the queue, and must not get more than half of the time.
         let elapsed = self.round_started.map_or(Duration::ZERO, |started| now.saturating_duration_since(started));
         self.budget =

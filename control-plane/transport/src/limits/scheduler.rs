@@ -74,7 +74,7 @@ impl Scheduler {
     ///
     /// # Errors
     /// RESOURCE_EXHAUSTED, which the client gets instead.
-    pub async fn delay_refusal(&self, address: &str) -> Result<(), Status> {
+    pub(crate) async fn delay_refusal(&self, address: &str) -> Result<(), Status> {
         let mut ticket = self.ticket(&Client::unauthenticated(address));
         ticket.run(Access::Read, std::pin::pin!(async {})).await?;
         ticket.charge(REFUSAL_COST);
@@ -156,7 +156,7 @@ impl Ticket {
     }
 
     /// For a response that is complete.
-    pub fn charge_bytes(&self, bytes: u64) {
+    pub(crate) fn charge_bytes(&self, bytes: u64) {
         self.charge(Duration::from_nanos(bytes * NANOS_PER_BYTE));
     }
 

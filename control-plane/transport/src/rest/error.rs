@@ -46,52 +46,52 @@ impl Error {
         }
     }
 
-    pub fn bad_request(message: impl Into<String>) -> Self {
+    pub(crate) fn bad_request(message: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, "BadRequest", message)
     }
 
     /// Nothing is served at the path.
-    pub fn no_route() -> Self {
+    pub(crate) fn no_route() -> Self {
         Self::new(StatusCode::NOT_FOUND, "NotFound", "the server could not find the requested resource")
     }
 
-    pub fn method_not_allowed() -> Self {
+    pub(crate) fn method_not_allowed() -> Self {
         let message = "the server does not allow this method on the requested resource";
         Self::new(StatusCode::METHOD_NOT_ALLOWED, "MethodNotAllowed", message)
     }
 
-    pub fn unsupported_media_type(given: &str, accepted: &str) -> Self {
+    pub(crate) fn unsupported_media_type(given: &str, accepted: &str) -> Self {
         let message = format!("the Content-Type {given:?} is not supported; accepted media types: {accepted}");
         Self::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "UnsupportedMediaType", message)
     }
 
     /// An invalid field of `ListOptions`, `DeleteOptions` or the like.
-    pub fn invalid_options(kind: &str, cause: FieldError) -> Self {
+    pub(crate) fn invalid_options(kind: &str, cause: FieldError) -> Self {
         let message = format!("{kind}.meta.k8s.io \"\" is invalid: {cause}");
         Self::new(StatusCode::UNPROCESSABLE_ENTITY, "Invalid", message)
             .with_details(json!({"group": "meta.k8s.io", "kind": kind, "causes": causes(&[cause])}))
     }
 
     #[must_use]
-    pub fn with_details(self, details: Value) -> Self {
+    pub(crate) fn with_details(self, details: Value) -> Self {
         Self { details: Box::new(details), ..self }
     }
 
     /// Adds what webhooks and policies have warned about before the request failed.
     #[must_use]
-    pub fn warned(self, options: &WriteOptions) -> Self {
+    pub(crate) fn warned(self, options: &WriteOptions) -> Self {
         Self { warnings: options.notes.warnings(), ..self }
     }
 
     /// Offers a token with which an expired list can go on.
     #[must_use]
-    pub fn with_continue(self, continue_token: Option<String>) -> Self {
+    pub(crate) fn with_continue(self, continue_token: Option<String>) -> Self {
         Self { continue_token, ..self }
     }
 
     /// Marks a request that the member shed or timed out.
     #[must_use]
-    pub fn terminated(self) -> Self {
+    pub(crate) fn terminated(self) -> Self {
         Self { is_termination: true, ..self }
     }
 

@@ -26,7 +26,7 @@ impl Query {
     }
 
     /// Replaces each value of a parameter.
-    pub fn rewrite(&mut self, name: &str, rewrite: impl Fn(&str) -> String) {
+    pub(crate) fn rewrite(&mut self, name: &str, rewrite: impl Fn(&str) -> String) {
         self.0.iter_mut().filter(|(key, _)| key == name).for_each(|(_, value)| *value = rewrite(value));
     }
 
@@ -52,7 +52,7 @@ impl Query {
     }
 
     /// As in Kubernetes, any value other than `0` and `false` is true.
-    pub fn flag(&self, name: &str) -> bool {
+    pub(crate) fn flag(&self, name: &str) -> bool {
         self.get(name).is_some_and(|value| value != "0" && !value.eq_ignore_ascii_case("false"))
     }
 
@@ -96,12 +96,12 @@ impl Request {
     }
 
     /// The unread body, without any limit.
-    pub fn take_body(&mut self) -> Body {
+    pub(crate) fn take_body(&mut self) -> Body {
         std::mem::take(&mut self.body.get_mut().unwrap_or_else(PoisonError::into_inner).0)
     }
 
     /// Replaces the body.
-    pub fn set_body(&mut self, body: Body) {
+    pub(crate) fn set_body(&mut self, body: Body) {
         self.body = Mutex::new(body::Unread(body));
     }
 
@@ -133,7 +133,7 @@ impl Request {
         }
     }
 
-    pub fn write_options(&self) -> Result<WriteOptions> {
+    pub(crate) fn write_options(&self) -> Result<WriteOptions> {
         let kind = match self.head.method.as_str() {
             "POST" => "CreateOptions",
             "PUT" => "UpdateOptions",

@@ -18,7 +18,7 @@ const MAX_WARNING_BYTES: usize = 1024;
 /// Some HTTP/1.1 clients accept only 100 headers.
 const MAX_WARNINGS: usize = 64;
 
-pub fn with_type(code: StatusCode, content_type: &'static str, body: Body) -> Response {
+pub(crate) fn with_type(code: StatusCode, content_type: &'static str, body: Body) -> Response {
     let mut response = Response::new(body);
     *response.status_mut() = code;
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
@@ -52,7 +52,7 @@ pub fn stream(content_type: &'static str, chunks: impl Stream<Item = Bytes> + Se
 }
 
 /// A `Status` that reports success.
-pub fn success(code: StatusCode, details: Option<Value>) -> Response {
+pub(crate) fn success(code: StatusCode, details: Option<Value>) -> Response {
     let mut status = json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success"});
     match details {
         Some(details) => status["details"] = details,

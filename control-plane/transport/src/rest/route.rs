@@ -90,12 +90,12 @@ impl Route {
     }
 
     /// Whether the request is passed on to a container, and lasts as long as the client wants.
-    pub fn is_stream(&self) -> bool {
+    pub(crate) fn is_stream(&self) -> bool {
         self.group.is_empty() && matches!(&*self.subresource, "log" | "exec" | "attach" | "portforward" | "proxy")
     }
 
     /// Whether this is a request below `/watch/` that only an extension API server can serve.
-    pub fn is_extension_watch(&self, method: &Method) -> bool {
+    pub(crate) fn is_extension_watch(&self, method: &Method) -> bool {
         self.watch && !(matches!(*method, Method::GET | Method::HEAD) && self.subresource.is_empty())
     }
 

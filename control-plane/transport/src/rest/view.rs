@@ -105,7 +105,7 @@ fn corrupt(error: impl std::fmt::Display) -> Error {
 }
 
 impl View {
-    pub fn negotiate(request: &Request, kind: Resource, route: &Route) -> Result<Self> {
+    pub(crate) fn negotiate(request: &Request, kind: Resource, route: &Route) -> Result<Self> {
         let rows = match request.query.text("includeObject") {
             "" | "Metadata" => RowObject::Metadata,
             "None" => RowObject::None,
@@ -139,7 +139,7 @@ impl View {
     }
 
     /// For the events of a watch after the first: the client knows a Table's columns by then.
-    pub fn omit_columns(&mut self) {
+    pub(crate) fn omit_columns(&mut self) {
         self.has_columns = false;
     }
 
@@ -168,7 +168,7 @@ impl View {
     }
 
     /// The object of a bookmark event.
-    pub fn bookmark(&self, revision: u64, ends_initial_events: bool) -> Value {
+    pub(crate) fn bookmark(&self, revision: u64, ends_initial_events: bool) -> Value {
         let mut metadata = json!({"resourceVersion": revision.to_string()});
         if ends_initial_events {
             metadata["annotations"] = json!({"k8s.io/initial-events-end": "true"});
@@ -191,9 +191,9 @@ impl View {
     }
 
     /// A list is its head, its items separated by commas, and this.
-    pub const LIST_TAIL: &'static [u8] = b"]}";
+    pub(crate) const LIST_TAIL: &'static [u8] = b"]}";
 
-    pub fn empty_list(&self, revision: u64, continue_token: &str, remaining: Option<u64>) -> Value {
+    pub(crate) fn empty_list(&self, revision: u64, continue_token: &str, remaining: Option<u64>) -> Value {
         let mut metadata = json!({"resourceVersion": revision.to_string()});
         if !continue_token.is_empty() {
             metadata["continue"] = continue_token.into();
@@ -211,7 +211,7 @@ impl View {
         }
     }
 
-    pub fn list_head(empty_list: &Value) -> Vec<u8> {
+    pub(crate) fn list_head(empty_list: &Value) -> Vec<u8> {
         // The empty array is the last field.
         let mut head = empty_list.to_string().into_bytes();
         head.truncate(head.len() - Self::LIST_TAIL.len());
@@ -219,7 +219,7 @@ impl View {
     }
 
     /// Appends one stored object as an item of a list.
-    pub fn write_item(&self, out: &mut Vec<u8>, json: &[u8]) -> Result<()> {
+    pub(crate) fn write_item(&self, out: &mut Vec<u8>, json: &[u8]) -> Result<()> {
         match self.shape {
             Shape::Object => self.write_object(out, json)?,
             Shape::Metadata => self.write_metadata(out, json)?,

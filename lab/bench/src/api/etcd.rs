@@ -57,7 +57,7 @@ struct ResponseHeader {
 }
 
 /// Three members; ended when dropped.
-pub struct Etcd {
+pub(crate) struct Etcd {
     members: Vec<Child>,
     cgroups: Vec<CgroupDir>,
     endpoints: Vec<String>,
@@ -138,7 +138,7 @@ impl Etcd {
     }
 
     /// `count` connections to the leader.
-    pub fn connect_to_leader(&self, runtime: &tokio::runtime::Runtime, count: usize) -> Result<Vec<Channel>> {
+    pub(crate) fn connect_to_leader(&self, runtime: &tokio::runtime::Runtime, count: usize) -> Result<Vec<Channel>> {
         let members = self.endpoints.len();
         let channels = self.connect(runtime, count * members)?;
         let leader = wait::until("etcd names its leader", Duration::from_secs(30), || {

@@ -93,7 +93,7 @@ impl LargeImage {
     }
 
     /// Compressed.
-    pub fn megabytes(&self) -> u64 {
+    pub(crate) fn megabytes(&self) -> u64 {
         self.compressed_bytes / 1_000_000
     }
 }

@@ -78,7 +78,7 @@ impl Figure {
     /// Each value was taken right beside the peer's of the same round: the ratio is then the median of the rounds'
     /// ratios, from which the machine's changing speed cancels out.
     #[must_use]
-    pub fn paired(mut self) -> Self {
+    pub(crate) fn paired(mut self) -> Self {
         self.paired = true;
         self
     }

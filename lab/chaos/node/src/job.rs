@@ -109,7 +109,7 @@ pub fn run(command: Command, limit: Duration) -> Result<String> {
 }
 
 /// The beginning of a stream that another thread reads.
-pub struct Capture {
+pub(crate) struct Capture {
     bytes: Shared<Vec<u8>>,
     /// Disconnects at the end of the stream.
     closed: Receiver<()>,

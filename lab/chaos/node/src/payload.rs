@@ -20,7 +20,7 @@ pub enum Payload {
 
 impl Payload {
     /// A number always gives the same value, so that a delete or a compare-and-set can name it.
-    pub fn enlarge(&mut self, size: usize) {
+    pub(crate) fn enlarge(&mut self, size: usize) {
         let Self::Number(number) = *self else { return };
         let prefix = number.to_string();
         let filler = filler(number, size.saturating_sub(prefix.len() + CHECKSUM_DIGITS + 2));

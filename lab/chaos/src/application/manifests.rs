@@ -101,7 +101,7 @@ impl Object {
         LabelSelector::from_k8s(&serde_json::from_value(selector).ok()?).ok()
     }
 
-    pub fn would_adopt(&self, other: &ObjectMeta) -> bool {
+    pub(crate) fn would_adopt(&self, other: &ObjectMeta) -> bool {
         text(&other.namespace) == self.metadata.namespace
             && !items(&other.owner_references).any(|owner| owner.controller == Some(true))
             && self.adopting_selector().is_some_and(|selector| selector.matches(&other.labels))
@@ -202,7 +202,7 @@ impl Manifests {
     }
 
     /// What a new workload adopts would be deleted with it.
-    pub fn refuse_adoptions(&self, api: &Client) -> Result<()> {
+    pub(crate) fn refuse_adoptions(&self, api: &Client) -> Result<()> {
         let owners = Vec::from_iter(self.new.iter().filter(|object| object.adopting_selector().is_some()));
         if owners.is_empty() {
             return Ok(());
@@ -278,7 +278,7 @@ impl Record {
         &self.objects
     }
 
-    pub fn has_stateful_set(&self, namespace: &str, name: &str) -> bool {
+    pub(crate) fn has_stateful_set(&self, namespace: &str, name: &str) -> bool {
         self.objects.iter().any(|object| object.key() == ["apps", "StatefulSet", namespace, name])
     }
 

@@ -93,7 +93,7 @@ impl<'a> Application<'a> {
     }
 
     /// Removes what this test, or a killed one, has created on the user's own cluster.
-    pub fn remove_recorded(context: &KubeContext) -> Result<()> {
+    pub(crate) fn remove_recorded(context: &KubeContext) -> Result<()> {
         let Some(record) = Record::load(context)? else { return Ok(()) };
         let application = Application {
             lab: context,

@@ -68,13 +68,13 @@ impl ApiClients {
         all
     }
 
-    pub fn stop_writing(&mut self) {
+    pub(crate) fn stop_writing(&mut self) {
         self.writers.iter().for_each(JoinHandle::abort);
         self.runtime.block_on(futures::future::join_all(self.writers.drain(..)));
     }
 
     /// The checks that need a healed cluster. Lagging members get `limit` to catch up.
-    pub fn check_healed(&self, limit: Duration) -> [Outcome; 3] {
+    pub(crate) fn check_healed(&self, limit: Duration) -> [Outcome; 3] {
         let deadline = Instant::now() + limit;
         let writes = self.writes.lock().clone();
         let mut revisions: BTreeSet<u64> = writes.iter().map(|write| write.revision).collect();

@@ -40,16 +40,16 @@ pub(crate) struct Problem {
 }
 
 impl Problem {
-    pub fn of_cluster(message: String) -> Self {
+    pub(crate) fn of_cluster(message: String) -> Self {
         Self { workload: None, message, is_of_test: false }
     }
 
     /// The workload, if it is one of the application's.
-    pub fn workload_of(&self, application: &BTreeSet<Workload>) -> Option<&Workload> {
+    pub(crate) fn workload_of(&self, application: &BTreeSet<Workload>) -> Option<&Workload> {
         self.workload.as_ref().filter(|workload| application.contains(workload))
     }
 
-    pub fn violation(&self, at: Seconds, application: &BTreeSet<Workload>) -> Violation {
+    pub(crate) fn violation(&self, at: Seconds, application: &BTreeSet<Workload>) -> Violation {
         let mut violation = Violation::at(at, format!("After healing, {}.", self.message));
         if let Some(workload) = self.workload_of(application) {
             violation.causes.push(format!("{workload} of your application did not recover; see its Events and logs."));

@@ -46,7 +46,7 @@ pub(crate) struct Log {
 
 impl Log {
     /// When the operations began that the member answered.
-    pub fn answers_of(&self, member: &str) -> Vec<Seconds> {
+    pub(crate) fn answers_of(&self, member: &str) -> Vec<Seconds> {
         let answered = self.entries.iter().filter(|entry| entry.member == member && entry.returned.is_some());
         answered.map(|entry| entry.at).collect()
     }

@@ -90,7 +90,7 @@ impl Record {
     }
 
     /// Whether a client may have written the value in this test.
-    pub fn is_ours(&self, value: &str) -> bool {
+    pub(crate) fn is_ours(&self, value: &str) -> bool {
         let number = self.text.as_ref().map_or_else(|| value.parse().ok(), |text| text.number(value));
         number.is_some_and(|number| self.values.contains(&number))
     }
@@ -99,12 +99,12 @@ impl Record {
         self.text.as_ref().map_or(Payload::Number(number), |text| Payload::Large(text.value(number)))
     }
 
-    pub fn next_payload(&mut self) -> Payload {
+    pub(crate) fn next_payload(&mut self) -> Payload {
         let number = self.next_value();
         self.payload(number)
     }
 
-    pub fn has_ours(&self, values: &[String]) -> bool {
+    pub(crate) fn has_ours(&self, values: &[String]) -> bool {
         values.iter().any(|value| self.is_ours(value))
     }
 
@@ -112,7 +112,7 @@ impl Record {
         self.sessions.get(&client).copied().unwrap_or(0)
     }
 
-    pub fn next_value(&mut self) -> u64 {
+    pub(crate) fn next_value(&mut self) -> u64 {
         loop {
             let value = self.values.end;
             self.values.end += 1;
@@ -214,7 +214,7 @@ impl Clients {
         self.client(link, 2 * index + 1)
     }
 
-    pub fn is_reader(&self, number: u32) -> bool {
+    pub(crate) fn is_reader(&self, number: u32) -> bool {
         (number / self.links.len() as u32) % 2 == 1
     }
 
@@ -240,7 +240,7 @@ impl Clients {
     }
 
     /// Writes a new value, which conflicts with no other. Names it for a message if it was acknowledged.
-    pub async fn write_as(&self, client: Client<'_>) -> Result<String, Failure> {
+    pub(crate) async fn write_as(&self, client: Client<'_>) -> Result<String, Failure> {
         if self.check.model == Model::ListAppend {
             let steps = self.record.lock().transactions.append();
             return lists::transact(self, client, steps, |order| order).await.reply.map(|_| "an element".to_owned());
@@ -250,7 +250,7 @@ impl Clients {
     }
 
     /// Adds, stores or publishes a new value.
-    pub async fn write_value(&self, client: Client<'_>) -> Result<u64, Failure> {
+    pub(crate) async fn write_value(&self, client: Client<'_>) -> Result<u64, Failure> {
         let value = self.record.lock().next_value();
         let payload = self.record.lock().payload(value);
         let index = self.begin(client, Kind::Write, payload.to_string(), Vec::new());
@@ -274,7 +274,7 @@ impl Clients {
     }
 
     /// A write that no read follows, so it is no operation of the history.
-    pub async fn write_unrecorded(&self, link: &Link) -> Result<(), Failure> {
+    pub(crate) async fn write_unrecorded(&self, link: &Link) -> Result<(), Failure> {
         let action = match self.check.model {
             Model::ListAppend => Action::Txn { steps: self.record.lock().transactions.append() },
             _ => Action::Write { value: self.record.lock().next_payload() },
@@ -284,7 +284,7 @@ impl Clients {
     }
 
     /// Makes a few attempts, each with a new value.
-    pub async fn write_until_acknowledged(&self, link: &Link) -> Result<String, Failure> {
+    pub(crate) async fn write_until_acknowledged(&self, link: &Link) -> Result<String, Failure> {
         for _ in 1..WRITE_ATTEMPTS {
             match self.write(link).await {
                 Err(failure) if failure.is_error_reply() => sleep(RETRY_DELAY).await,
@@ -300,7 +300,7 @@ impl Clients {
     }
 
     /// Reads all that the store has, and records the result.
-    pub async fn read_as(&self, reader: Client<'_>, phase: Phase) -> Result<Vec<String>, Failure> {
+    pub(crate) async fn read_as(&self, reader: Client<'_>, phase: Phase) -> Result<Vec<String>, Failure> {
         let (link, model) = (reader.link, self.check.model);
         let is_paced = model == Model::Set && load::is_paced(self);
         let takes_turns = is_paced && phase != Phase::During && self.record.lock().load.is_contended();
@@ -351,18 +351,18 @@ impl Clients {
         replicas::all(&self.observed.lock().history.objects, &destinations)
     }
 
-    pub fn replicas_behind_affinity(&self) -> Pods {
+    pub(crate) fn replicas_behind_affinity(&self) -> Pods {
         let destinations = self.record.lock().destinations.clone();
         replicas::behind_affinity(&self.observed.lock().history.objects, &destinations)
     }
 
     /// Pods get other addresses in the faults.
-    pub fn forget_destinations(&self) {
+    pub(crate) fn forget_destinations(&self) {
         self.record.lock().destinations.clear();
     }
 
     /// An upper limit for one round of the final writes and reads.
-    pub fn round_limit(&self) -> Duration {
+    pub(crate) fn round_limit(&self) -> Duration {
         (2 * self.check.timeout + RETRY_DELAY) * WRITE_ATTEMPTS as u32 + 4 * self.slow_timeout()
     }
 
@@ -391,7 +391,7 @@ impl Clients {
         (self.check.workload.keys > 1).then_some(client.key)
     }
 
-    pub fn slow_timeout(&self) -> Duration {
+    pub(crate) fn slow_timeout(&self) -> Duration {
         self.check.timeout.max(stretched(SLOW_COMMAND_TIMEOUT))
     }
 

@@ -22,7 +22,7 @@ impl Keys {
     }
 
     /// The keys of each client. There are more clients than `wanted` if a shard would otherwise have none.
-    pub fn shares(&self, wanted: u32) -> Vec<Vec<u32>> {
+    pub(crate) fn shares(&self, wanted: u32) -> Vec<Vec<u32>> {
         if !self.shards.is_empty() {
             return self.shards.iter().cycle().take(self.shards.len().max(wanted as usize)).cloned().collect();
         }

@@ -49,7 +49,7 @@ pub(super) struct Load {
 }
 
 impl Load {
-    pub fn add_read(&mut self, time: Duration) {
+    pub(crate) fn add_read(&mut self, time: Duration) {
         self.fastest = Some(self.fastest.map_or(time, |fastest| fastest.min(time)));
         self.recent.push_front(time);
         self.recent.truncate(RECENT_READS);
@@ -64,12 +64,12 @@ impl Load {
     }
 
     /// Whether reads at the same time would queue up, and keep the application from other requests.
-    pub fn is_contended(&self) -> bool {
+    pub(crate) fn is_contended(&self) -> bool {
         self.is_serial || self.growth() > NOTICEABLE_GROWTH
     }
 
     /// Whether a reader may take its turn during the faults.
-    pub fn admits_read(&mut self, now: Instant) -> bool {
+    pub(crate) fn admits_read(&mut self, now: Instant) -> bool {
         if self.next_read.is_some_and(|next| now < next) {
             return false;
         }
@@ -78,7 +78,7 @@ impl Load {
     }
 
     /// After a failure, a long pause would count as part of the outage.
-    pub fn hurry(&mut self) {
+    pub(crate) fn hurry(&mut self) {
         self.next_read = None;
     }
 }

@@ -59,7 +59,7 @@ impl Miss {
 
 impl Lookups {
     /// Makes the next read look up every value.
-    pub fn invalidate(&mut self, now: u64) {
+    pub(crate) fn invalidate(&mut self, now: u64) {
         self.valid_from = now;
     }
 

@@ -146,7 +146,7 @@ impl<'a> DataChecks<'a> {
     }
 
     /// Does nothing if the node has a relay already, or needs none.
-    pub fn start_relay(&mut self, node: &str) -> Result<()> {
+    pub(crate) fn start_relay(&mut self, node: &str) -> Result<()> {
         let Some(link) = self.links.iter().find(|link| link.node == node) else { return Ok(()) };
         if self.running.is_empty() || self.relays.contains_key(node) {
             return Ok(());
@@ -164,7 +164,7 @@ impl<'a> DataChecks<'a> {
     }
 
     /// For a node that has lost power. Its unanswered writes become unknown.
-    pub fn stop_relay(&mut self, node: &str) {
+    pub(crate) fn stop_relay(&mut self, node: &str) {
         self.relays.remove(node);
         self.expect_changes();
     }
@@ -178,7 +178,7 @@ impl<'a> DataChecks<'a> {
         }
     }
 
-    pub fn stages(&self) -> Vec<(&DataCheck, Stage)> {
+    pub(crate) fn stages(&self) -> Vec<(&DataCheck, Stage)> {
         self.running
             .iter()
             .map(|running| (&running.clients.check, running.clients.record.lock().stage.clone()))
@@ -192,7 +192,7 @@ impl<'a> DataChecks<'a> {
     }
 
     /// Whether the latest finished operation of every node's writing clients succeeded, and ended after `since`.
-    pub fn all_succeed(&self, since: Seconds) -> bool {
+    pub(crate) fn all_succeed(&self, since: Seconds) -> bool {
         self.running.iter().all(|running| {
             let record = running.clients.record.lock();
             self.links.iter().all(|link| {
@@ -210,7 +210,7 @@ impl<'a> DataChecks<'a> {
     }
 
     /// For each check, when its latest write was acknowledged.
-    pub fn last_acknowledged(&self) -> Vec<(&DataCheck, Seconds)> {
+    pub(crate) fn last_acknowledged(&self) -> Vec<(&DataCheck, Seconds)> {
         let mut times = Vec::new();
         for Running { clients, .. } in &self.running {
             let record = clients.record.lock();
@@ -222,13 +222,13 @@ impl<'a> DataChecks<'a> {
     }
 
     /// Calls `visit` with each check and what it has recorded so far.
-    pub fn visit(&self, mut visit: impl FnMut(&DataCheck, &history::History)) {
+    pub(crate) fn visit(&self, mut visit: impl FnMut(&DataCheck, &history::History)) {
         for Running { clients, .. } in &self.running {
             visit(&clients.check, &clients.record.lock().history);
         }
     }
 
-    pub fn mark_first_fault(&self) {
+    pub(crate) fn mark_first_fault(&self) {
         for running in &self.running {
             let mut record = running.clients.record.lock();
             record.history.faults_from = record.tick();
@@ -236,7 +236,7 @@ impl<'a> DataChecks<'a> {
     }
 
     /// Stops the writers and begins the final reads. They end within the returned time, unless a node hangs.
-    pub fn mark_healed(&self) -> Duration {
+    pub(crate) fn mark_healed(&self) -> Duration {
         for running in &self.running {
             let mut record = running.clients.record.lock();
             record.history.faults_until = record.tick();

@@ -23,7 +23,7 @@ pub(super) struct Program {
 }
 
 impl Program {
-    pub fn of_commands(check: &DataCheck, commands: &Commands, lookup: &impl Lookup) -> Result<Self> {
+    pub(crate) fn of_commands(check: &DataCheck, commands: &Commands, lookup: &impl Lookup) -> Result<Self> {
         let functions = [
             ("setup", commands.setup.as_ref()),
             ("write", Some(&commands.write)),
@@ -58,7 +58,7 @@ impl Program {
         Ok(program)
     }
 
-    pub fn of_process(check: &DataCheck, process: &Process) -> Self {
+    pub(crate) fn of_process(check: &DataCheck, process: &Process) -> Self {
         let functions = [("setup", process.setup.as_ref()), ("client", Some(&process.command))];
         Self { driver: Driver::JsonLines, ..Self::of_user(check, &process.image, &functions) }
     }

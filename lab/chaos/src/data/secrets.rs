@@ -59,7 +59,7 @@ pub(super) struct Redactor {
 
 impl Redactor {
     /// Fails if the Pod refers to a Secret or a key that does not exist.
-    pub fn for_pod(spec: &PodSpec, lookup: &impl Lookup) -> Result<Self> {
+    pub(crate) fn for_pod(spec: &PodSpec, lookup: &impl Lookup) -> Result<Self> {
         let mut secrets = Vec::new();
         let sources = spec.containers.iter().flat_map(|container| items(&container.env_from));
         let (optional, required): (Vec<_>, Vec<_>) =

@@ -119,7 +119,7 @@ impl Chooser<'_> {
         }
     }
 
-    pub fn tried_with(&self, needed: Permission, candidate: Candidate) -> Candidate {
+    pub(crate) fn tried_with(&self, needed: Permission, candidate: Candidate) -> Candidate {
         if self.permission < needed {
             candidate.omit("it may change data, so it needs --allow-writes")
         } else {

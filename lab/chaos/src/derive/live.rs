@@ -46,11 +46,11 @@ impl<'a> Live<'a> {
     }
 
     /// It only ever raises the timeout.
-    pub fn with_timeout(self, timeout: Option<Duration>) -> Self {
+    pub(crate) fn with_timeout(self, timeout: Option<Duration>) -> Self {
         Self { timeout: timeout.unwrap_or_default().max(self.timeout), ..self }
     }
 
-    pub fn chooser<'c>(&'c self, graph: &'c Graph, permission: Permission) -> Chooser<'c> {
+    pub(crate) fn chooser<'c>(&'c self, graph: &'c Graph, permission: Permission) -> Chooser<'c> {
         Chooser { graph, prober: self, permission }
     }
 

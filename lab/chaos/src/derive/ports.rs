@@ -118,12 +118,12 @@ impl Port {
         &self.headers
     }
 
-    pub fn with_headers(&self, headers: BTreeMap<String, String>) -> Self {
+    pub(crate) fn with_headers(&self, headers: BTreeMap<String, String>) -> Self {
         Self { headers, ..self.clone() }
     }
 
     /// The hosts that its probes send, and those of its Ingresses.
-    pub fn host_names(&self, graph: &Graph) -> Vec<String> {
+    pub(crate) fn host_names(&self, graph: &Graph) -> Vec<String> {
         let probes =
             self.containers.iter().flat_map(|one| [&one.readiness_probe, &one.liveness_probe, &one.startup_probe]);
         let headers =
@@ -143,12 +143,12 @@ impl Port {
         request.port == self.address.port() && (is_named || request.host == self.address.ip().to_string())
     }
 
-    pub fn is_read_only(&self) -> bool {
+    pub(crate) fn is_read_only(&self) -> bool {
         self.service.split('-').skip(1).any(|part| READ_ONLY.contains(&part))
     }
 
     /// Whether the Pod is Ready as soon as its containers run.
-    pub fn is_unprobed(&self) -> bool {
+    pub(crate) fn is_unprobed(&self) -> bool {
         self.containers.iter().all(|one| one.readiness_probe.is_none() && one.startup_probe.is_none())
     }
 
@@ -174,11 +174,11 @@ impl Port {
         url.http.filter(|_| is_same && (url.port == 80 || self.has_number(url.port))).map(|http| http.path)
     }
 
-    pub fn is_published(&self) -> bool {
+    pub(crate) fn is_published(&self) -> bool {
         self.spec.node_port.is_some()
     }
 
-    pub fn has_number(&self, port: u16) -> bool {
+    pub(crate) fn has_number(&self, port: u16) -> bool {
         [self.address.port(), self.target].contains(&port) || self.spec.node_port == Some(port.into())
     }
 
@@ -235,7 +235,7 @@ impl Port {
         routes
     }
 
-    pub fn ingress_routes(&self, graph: &Graph) -> Vec<Candidate> {
+    pub(crate) fn ingress_routes(&self, graph: &Graph) -> Vec<Candidate> {
         let check = |(host, path): (Option<String>, &str)| {
             let site = self.with_headers(host.map(|host| ("Host".to_owned(), host)).into_iter().collect());
             Candidate { reach: crate::call_graph::Reach::Route, ..site.http(path, "An Ingress route") }

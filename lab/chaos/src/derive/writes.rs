@@ -89,7 +89,7 @@ impl Site<'_> {
         Ok(table)
     }
 
-    pub fn hook_table(&self, when: HookTime, command: &str) -> Result<Table> {
+    pub(crate) fn hook_table(&self, when: HookTime, command: &str) -> Result<Table> {
         let mut table = self.table(&format!("{when} "), &[("command", command)])?;
         table.insert("when".to_owned(), when.to_string().into());
         Ok(table)

@@ -60,10 +60,10 @@ pub(crate) struct Reaction {
 }
 
 impl Reaction {
-    pub const KUBERNETES: Self = Self { grace_period: GRACE_PERIOD, toleration: TOLERATION };
+    pub(crate) const KUBERNETES: Self = Self { grace_period: GRACE_PERIOD, toleration: TOLERATION };
 
     /// Limits that the scenario states stay as they are.
-    pub fn lengthen(self, scenario: &mut Scenario) {
+    pub(crate) fn lengthen(self, scenario: &mut Scenario) {
         if let Some(survival) = &mut scenario.survival {
             survival.reaction = self.grace_period + self.toleration;
             if !survival.has_stated_limit {

@@ -141,7 +141,7 @@ impl Intercept {
     }
 
     /// The sync that has been held longest, and its Pod.
-    pub fn held_sync(&mut self, cx: &Context<'_>) -> Option<(PodTarget, HeldSync)> {
+    pub(crate) fn held_sync(&mut self, cx: &Context<'_>) -> Option<(PodTarget, HeldSync)> {
         let mut held = Vec::new();
         for victim in self.victims.iter_mut().filter(|victim| victim.helper.is_some()) {
             // After an error, `maintain` traces the Pod again.

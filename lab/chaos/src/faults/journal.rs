@@ -94,7 +94,7 @@ impl Entry {
     }
 
     /// Forgets the step without running it.
-    pub fn withdraw(&self, lab: &dyn ChaosTarget) -> Result<()> {
+    pub(crate) fn withdraw(&self, lab: &dyn ChaosTarget) -> Result<()> {
         if let (Undo::Reverse(reversal), Some(kubectl)) = (&self.undo, lab.kubectl()) {
             reversal.withdraw(kubectl)?;
         }

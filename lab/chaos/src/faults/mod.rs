@@ -165,12 +165,15 @@ pub(crate) enum Observation {
 }
 
 impl Observation {
-    pub fn seen_if(seen: bool, text: String) -> Self {
+    pub(crate) fn seen_if(seen: bool, text: String) -> Self {
         if seen { Self::Seen(text) } else { Self::NotYet(text) }
     }
 
     /// Observes each item, and stops at the first that does not show the expected state yet.
-    pub fn of_each<T>(items: impl IntoIterator<Item = T>, mut observe: impl FnMut(T) -> Result<Self>) -> Result<Self> {
+    pub(crate) fn of_each<T>(
+        items: impl IntoIterator<Item = T>,
+        mut observe: impl FnMut(T) -> Result<Self>,
+    ) -> Result<Self> {
         let (mut texts, mut any_seen, mut any_masked) = (Vec::new(), false, false);
         for item in items {
             let observed = observe(item)?;
@@ -218,12 +221,12 @@ impl Context<'_> {
         !self.others.iter().any(|other| other.action.stops_nodes() && other.hits(node))
     }
 
-    pub fn is_powered_off(&self, node: &str) -> bool {
+    pub(crate) fn is_powered_off(&self, node: &str) -> bool {
         self.others.iter().any(|other| other.action.cuts_power() && other.hits(node))
     }
 
     /// Makes an observation for which the node must be running.
-    pub fn observe_on(&self, node: &str, observe: impl FnOnce() -> Result<Observation>) -> Result<Observation> {
+    pub(crate) fn observe_on(&self, node: &str, observe: impl FnOnce() -> Result<Observation>) -> Result<Observation> {
         if self.is_running(node) {
             return observe();
         }

@@ -27,7 +27,7 @@ impl Victims {
         Self { pods, helpers: Vec::new() }
     }
 
-    pub fn start_helpers(&mut self, cx: &Context<'_>) -> Result<()> {
+    pub(crate) fn start_helpers(&mut self, cx: &Context<'_>) -> Result<()> {
         self.helpers = self.pods.iter().map(|pod| Helper::start(cx.lab, &pod.node)).collect::<Result<_>>()?;
         Ok(())
     }

@@ -59,7 +59,7 @@ impl Site {
         Self { name, node, pod: None, helpers, applied: None, looked: Instant::now(), lapse: None }
     }
 
-    pub fn of_pod(pod: &PodTarget) -> Self {
+    pub(crate) fn of_pod(pod: &PodTarget) -> Self {
         Self { name: format!("Pod {pod}"), pod: Some(pod.clone()), ..Self::of_node(pod.node.clone()) }
     }
 
@@ -93,7 +93,7 @@ impl Site {
     }
 
     /// Applies the fault again if the target is new.
-    pub fn maintain(&mut self, cx: &Context<'_>, hold: Hold) -> Option<Lapse> {
+    pub(crate) fn maintain(&mut self, cx: &Context<'_>, hold: Hold) -> Option<Lapse> {
         self.helpers.retain(|node, _| !cx.is_powered_off(node));
         if self.looked.elapsed() >= LOOK_PERIOD || self.lapse == Some(Reason::Restarted) {
             self.lapse = self.look(cx, hold).unwrap_or_else(|error| Some(Reason::Error(error.to_string())));

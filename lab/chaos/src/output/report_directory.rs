@@ -108,18 +108,24 @@ impl ReportDirectory {
         (was_created && !path.join(PAGE).exists()).then(|| Self(path.to_owned()))
     }
 
-    pub fn write_seeds(&self, scenario: &str, verdict: Verdict, tally: &str, results: &[SeedResult]) -> Result<()> {
+    pub(crate) fn write_seeds(
+        &self,
+        scenario: &str,
+        verdict: Verdict,
+        tally: &str,
+        results: &[SeedResult],
+    ) -> Result<()> {
         self.file(PAGE, html::render_seeds(scenario, verdict, tally, results))
     }
 
-    pub fn write_exploration(&self, exploration: &Exploration) -> Result<()> {
+    pub(crate) fn write_exploration(&self, exploration: &Exploration) -> Result<()> {
         self.file(PAGE, exploration.html())?;
         self.file(JSON, exploration.json())?;
         self.file(JUNIT, exploration.junit())
     }
 
     /// The files that need no lab.
-    pub fn write_results(&self, report: &Report) -> Result<()> {
+    pub(crate) fn write_results(&self, report: &Report) -> Result<()> {
         let log_lines = report.pod_logs.iter().flat_map(|log| &log.lines).map(|(_, line)| line.as_str());
         redaction::learn_cut(log_lines.chain(report.events.iter().map(|event| event.message.as_str())));
         self.file(PAGE, html::render(report))?;
@@ -151,7 +157,7 @@ impl ReportDirectory {
     }
 
     /// Saves the scenario that repeats the test. A file of the user's stays, and so does one that has this scenario already.
-    pub fn write_scenario(&self, scenario: &Scenario, report: &Report, topology: &Topology) -> Result<()> {
+    pub(crate) fn write_scenario(&self, scenario: &Scenario, report: &Report, topology: &Topology) -> Result<()> {
         let Shareable { mut document, variables: new_variables } = Shareable::of(&scenario.document);
         if let Ok(seed) = i64::try_from(report.seed) {
             document.set("seed", seed);

@@ -85,18 +85,18 @@ impl Permissions {
         needed
     }
 
-    pub fn add_hooks(&mut self, namespace: &str) {
+    pub(crate) fn add_hooks(&mut self, namespace: &str) {
         self.add_data_checks(namespace);
         self.add(namespace, "create delete", "pods");
     }
 
-    pub fn add_data_checks(&mut self, namespace: &str) {
+    pub(crate) fn add_data_checks(&mut self, namespace: &str) {
         self.add(namespace, "get create delete", "daemonsets.apps networkpolicies.networking.k8s.io");
         self.add(namespace, "get", "secrets serviceaccounts");
         self.add(namespace, "list", "resourcequotas");
     }
 
-    pub fn add_objects(&mut self, kubectl: &Kubectl, verbs: &'static str, objects: &[Object]) -> Result<()> {
+    pub(crate) fn add_objects(&mut self, kubectl: &Kubectl, verbs: &'static str, objects: &[Object]) -> Result<()> {
         let mut tables = BTreeMap::new();
         for group in BTreeSet::from_iter(objects.iter().map(Object::group)) {
             let mut command = kubectl.command();

@@ -93,7 +93,7 @@ impl<'a> Inspector<'a> {
     }
 
     /// The calls that the workloads' configuration names, and those for which their Pods have connections.
-    pub fn call_graph(&self, workloads: &BTreeSet<Workload>) -> CallGraph {
+    pub(crate) fn call_graph(&self, workloads: &BTreeSet<Workload>) -> CallGraph {
         let lab = &self.runner.lab;
         let pods = Vec::from_iter(workloads.iter().filter_map(|one| objects::ready_pods(&self.objects, one).next()));
         let mut graph = Graph(self.objects.clone());
@@ -129,7 +129,7 @@ impl<'a> Inspector<'a> {
     }
 
     /// Runs the scenario's only `[[data]]` once, or its only `[[check]]` from two nodes.
-    pub fn try_check(&self, scenario: &Scenario) -> Result<Vec<Trial>> {
+    pub(crate) fn try_check(&self, scenario: &Scenario) -> Result<Vec<Trial>> {
         let Runner { lab, runtime, clock, .. } = &self.runner;
         if scenario.checks.is_empty() {
             let mut runner = Runner::new(*lab, scenario, self.options)?;

@@ -37,7 +37,7 @@ impl Outputs {
         }
     }
 
-    pub fn into_runs(self) -> Vec<CommandRun> {
+    pub(crate) fn into_runs(self) -> Vec<CommandRun> {
         let mut runs = [self.failures, self.latest].concat();
         runs.sort_by(|a, b| a.check.cmp(&b.check).then(a.at.total_cmp(&b.at)));
         runs

@@ -178,7 +178,7 @@ impl<'a> Traffic<'a> {
     }
 
     /// Succeeds if every check's latest result from every sender is a success.
-    pub fn all_pass(&self) -> Result<(), String> {
+    pub(crate) fn all_pass(&self) -> Result<(), String> {
         let (recorded, nodes) = (self.recorded.lock(), &self.lab.topology().nodes);
         for (index, check) in repeated(self.scenario) {
             for sender in self.senders(check) {
@@ -237,7 +237,7 @@ impl<'a> Traffic<'a> {
     }
 
     /// Runs a check once, a request from the node with this index or from outside.
-    pub fn probe_once(&self, index: usize, node: usize) -> Result<Finished> {
+    pub(crate) fn probe_once(&self, index: usize, node: usize) -> Result<Finished> {
         let check = &self.scenario.checks[index];
         match &check.probe {
             Probe::Command { argv, directory } => {

@@ -20,7 +20,7 @@ const AFTERMATH_SECONDS: Seconds = 15.0;
 const REPORTING_DELAY_SECONDS: Seconds = 1.0;
 
 /// Why a check failed during a fault, most likely first.
-pub fn explain(fault: &FaultRecord, dependencies: &Dependencies) -> Vec<String> {
+pub(crate) fn explain(fault: &FaultRecord, dependencies: &Dependencies) -> Vec<String> {
     if let Some(dependency) = fault.dependency.as_ref().filter(|dependency| dependency.spares_pods) {
         return dependency.causes();
     }

@@ -110,7 +110,7 @@ impl Graph {
     }
 
     /// Like [`Graph::named_by`], for only the names that are written like an address.
-    pub fn addressed_by(&self, pod: &Pod) -> BTreeSet<Workload> {
+    pub(crate) fn addressed_by(&self, pod: &Pod) -> BTreeSet<Workload> {
         self.addressed_in(pod, [self.configuration(pod), self.secrets(pod)].concat())
     }
 

@@ -195,7 +195,7 @@ impl Impact {
     }
 
     /// Whether the cluster is expected to replace the Pods at once.
-    pub fn expects_replacement(&self) -> bool {
+    pub(crate) fn expects_replacement(&self) -> bool {
         matches!(self.workload.kind.as_str(), "Deployment" | "ReplicaSet") && !self.fenced
     }
 }

@@ -167,11 +167,11 @@ impl Availability {
     }
 
     /// The total length of the outages that began with a fault.
-    pub fn outage_of(&self, fault: Option<usize>) -> Seconds {
+    pub(crate) fn outage_of(&self, fault: Option<usize>) -> Seconds {
         self.outages.iter().filter(|outage| outage.fault == fault).fold(0.0, |sum, o| sum + o.until - o.from)
     }
 
-    pub fn success_percent(&self) -> f64 {
+    pub(crate) fn success_percent(&self) -> f64 {
         100.0 * (self.requests - self.failures) as f64 / self.requests.max(1) as f64
     }
 
@@ -295,7 +295,7 @@ pub(crate) fn replacement_times(faults: &[FaultRecord], end: Seconds) -> Vec<(&F
     times
 }
 
-pub fn judge_replacements(faults: &[FaultRecord], end: Seconds, limit: Duration) -> Outcome {
+pub(crate) fn judge_replacements(faults: &[FaultRecord], end: Seconds, limit: Duration) -> Outcome {
     const NAME: &str = "Pods replaced in time";
     let (times, limit) = (replacement_times(faults, end), limit.as_secs_f64());
     let Some(Percentiles { count, p50, p99, max }) = Percentiles::of(times.iter().map(|(.., time)| *time)) else {

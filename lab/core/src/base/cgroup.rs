@@ -49,7 +49,7 @@ pub struct CgroupDir {
 impl CgroupDir {
     /// Is this the v2 hierarchy?
     #[must_use]
-    pub fn is_v2(&self) -> bool {
+    pub(crate) fn is_v2(&self) -> bool {
         self.controllers.is_empty()
     }
 
@@ -147,7 +147,7 @@ pub fn create(dirs: &[CgroupDir]) -> Result<()> {
 const LAB_WEIGHT: u32 = 20;
 
 /// Gives the lab its share of the processors, where they are shared out at all.
-pub fn weigh(lab: &[CgroupDir]) {
+pub(crate) fn weigh(lab: &[CgroupDir]) {
     for dir in lab {
         for (file, one) in [("cpu.shares", 1024), ("cpu.weight", 100)] {
             let file = dir.path.join(file);
@@ -190,7 +190,7 @@ pub fn enter(dirs: &[CgroupDir]) -> Result<()> {
 }
 
 /// The child for a node's own daemons, where the node's cgroup itself may hold no process.
-pub const LEAF: &str = "system";
+pub(crate) const LEAF: &str = "system";
 
 fn leaf_of(path: &Path) -> PathBuf {
     let leaf = path.join(LEAF);
@@ -224,7 +224,7 @@ pub fn freeze(dirs: &[CgroupDir], frozen: bool) -> Result<()> {
 }
 
 /// Keeps every process from returning to user space, without waiting for those that are in the kernel.
-pub fn begin_freezing(dirs: &[CgroupDir]) {
+pub(crate) fn begin_freezing(dirs: &[CgroupDir]) {
     let v2 = dirs.iter().any(|dir| dir.is_v2() && fs::write(dir.path.join("cgroup.freeze"), "1").is_ok());
     if !v2 {
         for dir in dirs {

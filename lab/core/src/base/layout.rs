@@ -184,7 +184,7 @@ impl Layout {
     }
 
     /// Notes that this process makes or removes the lab: until [`Layout::finished`] it is no whole one.
-    pub fn note_unfinished(&self) -> Result<()> {
+    pub(crate) fn note_unfinished(&self) -> Result<()> {
         match Process::of(std::process::id().cast_signed()) {
             Some(me) => me.store(&self.unfinished()),
             None => Ok(()),

@@ -179,7 +179,7 @@ impl Api {
     }
 
     /// Removes a member of the control plane.
-    pub fn remove_member(&self, name: &str) -> Result<()> {
+    pub(crate) fn remove_member(&self, name: &str) -> Result<()> {
         let request = RemoveMemberRequest { member: name.to_owned() };
         let reply =
             self.call(CHANGE_LIMIT, request, |c, q| async move { ClusterClient::new(c).remove_member(q).await });
@@ -187,7 +187,7 @@ impl Api {
     }
 
     /// Lets a new machine take over the Node of this name, if there is one.
-    pub fn replace_machine(&self, node: &str) -> Result<()> {
+    pub(crate) fn replace_machine(&self, node: &str) -> Result<()> {
         let request = ReplaceMachineRequest { node: node.to_owned() };
         match self.call(LIMIT, request, |c, q| async move { RecoveryClient::new(c).replace_machine(q).await }) {
             Err(status) if status.code() != Code::NotFound => Err(Error::api(format!("replace node {node}"))(status)),
@@ -196,7 +196,7 @@ impl Api {
     }
 
     /// Succeeds if the node's agent answers.
-    pub fn reach_agent(&self, node: &str) -> Result<()> {
+    pub(crate) fn reach_agent(&self, node: &str) -> Result<()> {
         self.images(node).map(drop)
     }
 

@@ -133,7 +133,7 @@ pub fn power_on(backend: &dyn Backend, progress: &Progress) -> Result<()> {
 }
 
 /// Powers all nodes on again, and starts the daemons that do not run.
-pub fn restart_all(backend: &dyn Backend, layout: &Layout, progress: &Progress) -> Result<()> {
+pub(crate) fn restart_all(backend: &dyn Backend, layout: &Layout, progress: &Progress) -> Result<()> {
     let topology = backend.topology();
     progress.now(&format!("starting {} nodes", topology.nodes.len()));
     restart_nodes(backend, layout, &topology.nodes.iter().collect::<Vec<_>>())?;

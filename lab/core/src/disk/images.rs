@@ -130,7 +130,7 @@ impl Images {
 
     /// Whether the lab has the driver.
     #[must_use]
-    pub fn is_enabled(&self) -> bool {
+    pub(crate) fn is_enabled(&self) -> bool {
         self.directory().exists()
     }
 

@@ -15,7 +15,7 @@ impl IpVersion {
         if address.is_ipv4() { Self::V4 } else { Self::V6 }
     }
 
-    pub fn ether_type(self) -> [u8; 2] {
+    pub(crate) fn ether_type(self) -> [u8; 2] {
         self.choose(0x0800_u16, 0x86dd).to_be_bytes()
     }
 
@@ -24,19 +24,19 @@ impl IpVersion {
         self.choose(20, 40)
     }
 
-    pub fn protocol_offset(self) -> u32 {
+    pub(crate) fn protocol_offset(self) -> u32 {
         self.choose(9, 6)
     }
 
-    pub fn source_offset(self) -> u32 {
+    pub(crate) fn source_offset(self) -> u32 {
         self.choose(12, 8)
     }
 
-    pub fn destination_offset(self) -> u32 {
+    pub(crate) fn destination_offset(self) -> u32 {
         self.choose(16, 24)
     }
 
-    pub fn unspecified(self) -> IpAddr {
+    pub(crate) fn unspecified(self) -> IpAddr {
         self.choose(Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into())
     }
 

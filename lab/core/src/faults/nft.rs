@@ -90,7 +90,7 @@ impl Rule {
     }
 
     /// Rules that exempt IPv6's counterpart of ARP from the rest of their chain.
-    pub fn spare_neighbor_discovery() -> impl Iterator<Item = Self> {
+    pub(crate) fn spare_neighbor_discovery() -> impl Iterator<Item = Self> {
         let version = IpVersion::V6;
         let icmp = move || Self::of(version).header(version.protocol_offset(), &[ICMPV6]);
         NEIGHBOR_DISCOVERY
@@ -99,7 +99,7 @@ impl Rule {
     }
 
     /// Exempts IPv6 multicast from the rest of its chain.
-    pub fn spare_ipv6_multicast() -> Self {
+    pub(crate) fn spare_ipv6_multicast() -> Self {
         Self::of(IpVersion::V6).header(IpVersion::V6.destination_offset(), &[0xff]).verdict(VerdictCode::Accept)
     }
 
@@ -108,11 +108,11 @@ impl Rule {
         self.compare(how, value)
     }
 
-    pub fn input_interface(self, name: &str) -> Self {
+    pub(crate) fn input_interface(self, name: &str) -> Self {
         self.meta(Meta::InputInterface, Compare::Equal, &padded(name))
     }
 
-    pub fn output_interface(self, name: &str) -> Self {
+    pub(crate) fn output_interface(self, name: &str) -> Self {
         self.meta(Meta::OutputInterface, Compare::Equal, &padded(name))
     }
 
@@ -131,7 +131,7 @@ impl Rule {
         self.header(IpVersion::of(address).destination_offset(), &ip::octets(address))
     }
 
-    pub fn compare_header(mut self, offset: u32, how: Compare, value: &[u8]) -> Self {
+    pub(crate) fn compare_header(mut self, offset: u32, how: Compare, value: &[u8]) -> Self {
         let length = u32::try_from(value.len()).unwrap_or(u32::MAX);
         self.expression()
             .nested_data_payload()
@@ -143,13 +143,13 @@ impl Rule {
     }
 
     /// `ct state new`
-    pub fn new_connection(mut self) -> Self {
+    pub(crate) fn new_connection(mut self) -> Self {
         self.expression().nested_data_ct().push_dreg(REGISTER).push_key(CtKeys::State as u32);
         self.compare(Compare::Equal, &CT_STATE_NEW.to_ne_bytes())
     }
 
     /// Matches `share` of every `whole` packets, at random.
-    pub fn by_chance(mut self, share: u32, whole: u32) -> Self {
+    pub(crate) fn by_chance(mut self, share: u32, whole: u32) -> Self {
         // Register, modulus, type and offset. The bindings write this register in the wrong byte order.
         self.push_unlisted(c"numgen", &[REGISTER, whole, NumgenTypes::Random as u32, 0]);
         // The comparison is bytewise, so the number must be big-endian. From, to, operation, length and element size.
@@ -157,20 +157,20 @@ impl Rule {
         self.compare(Compare::Less, &share.to_be_bytes())
     }
 
-    pub fn set_mark(mut self, mark: u32) -> Self {
+    pub(crate) fn set_mark(mut self, mark: u32) -> Self {
         self.load(REGISTER, &mark.to_ne_bytes());
         self.expression().nested_data_meta().push_key(Meta::Mark as u32).push_sreg(REGISTER);
         self
     }
 
-    pub fn forward_to(mut self, interface_index: u32) -> Self {
+    pub(crate) fn forward_to(mut self, interface_index: u32) -> Self {
         self.load(REGISTER, &interface_index.to_ne_bytes());
         self.push_unlisted(c"fwd", &[REGISTER]);
         self
     }
 
     /// `dnat to ADDRESS:PORT`
-    pub fn translate_to(mut self, target: SocketAddr) -> Self {
+    pub(crate) fn translate_to(mut self, target: SocketAddr) -> Self {
         let family = if target.is_ipv4() { Family::Ipv4 } else { Family::Ipv6 };
         self.load(REGISTER, &ip::octets(target.ip()));
         self.load(PORT_REGISTER, &target.port().to_be_bytes());
@@ -183,7 +183,7 @@ impl Rule {
         self
     }
 
-    pub fn drop_packet(self) -> Self {
+    pub(crate) fn drop_packet(self) -> Self {
         self.verdict(VerdictCode::Drop)
     }
 
@@ -197,13 +197,13 @@ impl Rule {
         self
     }
 
-    pub fn reject_with_reset(mut self) -> Self {
+    pub(crate) fn reject_with_reset(mut self) -> Self {
         self.expression().nested_data_reject().push_type(RejectTypes::TcpRst as u32);
         self
     }
 
     /// For a table of [`Family::Inet`].
-    pub fn reject_port_unreachable(mut self) -> Self {
+    pub(crate) fn reject_port_unreachable(mut self) -> Self {
         self.expression()
             .nested_data_reject()
             .push_type(RejectTypes::IcmpxUnreach as u32)
@@ -286,7 +286,7 @@ impl Table<'_> {
         commit(batch).map(drop)
     }
 
-    pub fn create_owned(self) -> io::Result<OwnedTable> {
+    pub(crate) fn create_owned(self) -> io::Result<OwnedTable> {
         let mut batch = begin();
         self.push_creation(&mut batch, TableFlags::Owner as u32);
         commit(batch).map(|socket| OwnedTable { _socket: socket })

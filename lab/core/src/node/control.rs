@@ -15,7 +15,7 @@ use crate::{Error, Result};
 /// The init does nothing slow while it answers.
 const ANSWER_LIMIT: Duration = Duration::from_secs(5);
 /// No request or answer is longer.
-pub const LINE_LIMIT_BYTES: u64 = 1 << 20;
+pub(crate) const LINE_LIMIT_BYTES: u64 = 1 << 20;
 
 /// A question or order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

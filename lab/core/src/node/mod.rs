@@ -33,9 +33,9 @@ use crate::base::{cgroup::CgroupDir, topology::Mount};
 /// Where the cluster's binaries are on a node.
 pub const NODE_BIN: &str = "/opt/trellis/bin";
 /// The ordinary user that the control plane runs as on a node; no machine has it already.
-pub const TRELLIS_USER: u32 = 64_646;
+pub(crate) const TRELLIS_USER: u32 = 64_646;
 /// The init's control socket below the node's `lab` folder.
-pub const CONTROL_SOCKET: &str = "control.sock";
+pub(crate) const CONTROL_SOCKET: &str = "control.sock";
 
 /// What node-spawn and node-init are told, as a file in the node's `lab` folder.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -36,7 +36,7 @@ pub fn spawn(lab_exe: &Path, spec: &NodeSpec) -> Result<Process> {
 }
 
 /// Starts the process that holds the underlay's namespace.
-pub fn spawn_underlay(lab_exe: &Path, cgroups: &[cgroup::CgroupDir], lab_root: &Path) -> Result<Process> {
+pub(crate) fn spawn_underlay(lab_exe: &Path, cgroups: &[cgroup::CgroupDir], lab_root: &Path) -> Result<Process> {
     let path = lab_root.join("underlay.json");
     let bytes = serde_json::to_vec(cgroups).map_err(|e| Error::format(path.display(), e))?;
     fs::write(&path, bytes).map_err(Error::io(path.display().to_string()))?;
@@ -153,7 +153,7 @@ pub fn hold_underlay(path: &Path) -> Result<()> {
 }
 
 /// Stays until it is killed, holding the namespace.
-pub fn hold_main() -> ! {
+pub(crate) fn hold_main() -> ! {
     loop {
         std::thread::park();
     }

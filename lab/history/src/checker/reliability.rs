@@ -12,7 +12,7 @@ const WINDOW: usize = 2 * MIN_READS;
 const TOLERATED_ONE_IN: usize = 8;
 
 /// The attempts of one command after healing.
-pub struct Reliability {
+pub(crate) struct Reliability {
     pub(super) command: &'static str,
     was_reliable: bool,
     /// The latest first, with the error of each that failed.
@@ -20,7 +20,7 @@ pub struct Reliability {
 }
 
 impl Reliability {
-    pub fn of_writes(history: &History) -> Self {
+    pub(crate) fn of_writes(history: &History) -> Self {
         let before = history.writes().take_while(|(_, write)| write.called < history.faults_from);
         let finished = before.filter(|(_, write)| write.returned < history.faults_from && !write.is_mismatch());
         let after = history.operations.iter().rev().take_while(|write| write.called > history.faults_until);

@@ -107,7 +107,7 @@ impl Problem {
 
 impl Located {
     /// `error` is about the text from `start` on.
-    pub fn of_json(error: &serde_json::Error, text: &str, start: usize) -> Self {
+    pub(crate) fn of_json(error: &serde_json::Error, text: &str, start: usize) -> Self {
         let earlier_lines = text[start..].split_inclusive('\n').take(error.line().saturating_sub(1));
         let message = error.to_string();
         let message = message.rsplit_once(" at line ").map_or(message.as_str(), |(message, _)| message);

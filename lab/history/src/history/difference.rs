@@ -49,7 +49,7 @@ impl Indexes {
         all.into_iter().for_each(|index| self.push(index));
     }
 
-    pub fn intersect(&mut self, other: &Self) {
+    pub(crate) fn intersect(&mut self, other: &Self) {
         if self != other {
             let all = std::mem::take(self);
             all.iter().filter(|index| other.contains(*index)).for_each(|index| self.push(index));
@@ -170,7 +170,7 @@ impl Difference {
     }
 
     /// Keeps only the faults that `other` has too.
-    pub fn intersect(&mut self, other: &Self) {
+    pub(crate) fn intersect(&mut self, other: &Self) {
         self.missing.intersect(&other.missing);
         self.missing_initial.intersect(&other.missing_initial);
         self.duplicated.intersect(&other.duplicated);
@@ -183,7 +183,7 @@ impl Difference {
         self.missing.len() + self.missing_initial.len()
     }
 
-    pub fn duplicates(&self) -> usize {
+    pub(crate) fn duplicates(&self) -> usize {
         self.duplicated.len() + self.duplicated_initial.len()
     }
 }

@@ -249,7 +249,7 @@ impl History {
         newest_first.windows(2).any(|pair| pair[1].end <= pair[0].start && pair[0].shown < pair[1].shown)
     }
 
-    pub fn reads_in(&self, phase: Phase) -> impl Iterator<Item = &Read> {
+    pub(crate) fn reads_in(&self, phase: Phase) -> impl Iterator<Item = &Read> {
         self.reads.iter().filter(move |read| read.phase == phase)
     }
 
@@ -291,7 +291,7 @@ impl Completion {
 }
 
 impl Operation {
-    pub fn is_started_write(&self) -> bool {
+    pub(crate) fn is_started_write(&self) -> bool {
         self.kind == Kind::Write && self.result != Completion::NotStarted
     }
 

@@ -46,7 +46,7 @@ const PROGRAMS: [(&str, TcAttachType); 2] =
     [("trellis_in", TcAttachType::Ingress), ("trellis_out", TcAttachType::Egress)];
 
 /// The programs in the kernel, and what they share with us.
-pub struct ShortPath {
+pub(crate) struct ShortPath {
     programs: Ebpf,
     generation: Array<MapData, u32>,
     /// In 16 bits, as `tc_index` has them; 0 is none.
@@ -115,7 +115,7 @@ impl ShortPath {
     }
 
     /// Forgets all flows, and whatever packets under way would have had remembered.
-    pub fn forget(&mut self) -> Result<(), KernelError> {
+    pub(crate) fn forget(&mut self) -> Result<(), KernelError> {
         self.current = self.current.checked_add(1).unwrap_or(1);
         self.generation.set(0, u32::from(self.current), 0).map_err(failed("set", "generation"))
     }
@@ -123,7 +123,7 @@ impl ShortPath {
 
 /// Gives an interface the qdisc that holds filters. The kernel drops what an interface that is up sends
 /// at that moment, so a new one has it before.
-pub fn prepare(interface: &str) {
+pub(crate) fn prepare(interface: &str) {
     // It has one; or the attaching that follows tells what is wrong.
     let _ = qdisc_add_clsact(interface);
 }

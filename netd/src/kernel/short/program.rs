@@ -13,48 +13,48 @@ const VALID_NANOS: i32 = 1_000_000_000;
 
 /// Offsets in the kernel's `struct __sk_buff` (linux/bpf.h).
 mod ctx {
-    pub const PKT_TYPE: i16 = 4;
-    pub const VLAN_PRESENT: i16 = 20;
-    pub const INGRESS_IFINDEX: i16 = 36;
-    pub const IFINDEX: i16 = 40;
-    pub const TC_INDEX: i16 = 44;
-    pub const DATA: i16 = 76;
-    pub const DATA_END: i16 = 80;
+    pub(crate) const PKT_TYPE: i16 = 4;
+    pub(crate) const VLAN_PRESENT: i16 = 20;
+    pub(crate) const INGRESS_IFINDEX: i16 = 36;
+    pub(crate) const IFINDEX: i16 = 40;
+    pub(crate) const TC_INDEX: i16 = 44;
+    pub(crate) const DATA: i16 = 76;
+    pub(crate) const DATA_END: i16 = 80;
 }
 
 /// Offsets in a packet: Ethernet, IPv4 without options, ports, TCP's flags.
 mod packet {
-    pub const ETHERTYPE: i16 = 12;
-    pub const VERSION: i16 = 14;
-    pub const FRAGMENT: i16 = 20;
+    pub(crate) const ETHERTYPE: i16 = 12;
+    pub(crate) const VERSION: i16 = 14;
+    pub(crate) const FRAGMENT: i16 = 20;
     pub const TTL: i16 = 22;
-    pub const PROTOCOL: i16 = 23;
-    pub const CHECKSUM: i16 = 24;
-    pub const SOURCE: i16 = 26;
-    pub const DESTINATION: i16 = 30;
-    pub const PORTS: i16 = 34;
-    pub const TCP_FLAGS: i16 = 47;
-    pub const UDP_END: i32 = 42;
-    pub const TCP_END: i32 = 54;
+    pub(crate) const PROTOCOL: i16 = 23;
+    pub(crate) const CHECKSUM: i16 = 24;
+    pub(crate) const SOURCE: i16 = 26;
+    pub(crate) const DESTINATION: i16 = 30;
+    pub(crate) const PORTS: i16 = 34;
+    pub(crate) const TCP_FLAGS: i16 = 47;
+    pub(crate) const UDP_END: i32 = 42;
+    pub(crate) const TCP_END: i32 = 54;
 }
 
 /// Offsets in a flow's name.
 mod key {
-    pub const INTERFACE: i16 = 0;
-    pub const SOURCE: i16 = 4;
-    pub const DESTINATION: i16 = 8;
-    pub const PORTS: i16 = 12;
-    pub const PROTOCOL: i16 = 16;
+    pub(crate) const INTERFACE: i16 = 0;
+    pub(crate) const SOURCE: i16 = 4;
+    pub(crate) const DESTINATION: i16 = 8;
+    pub(crate) const PORTS: i16 = 12;
+    pub(crate) const PROTOCOL: i16 = 16;
 }
 
 /// Offsets in what is remembered of it.
 mod value {
     /// Short until then; 0: seen in this direction only.
-    pub const UNTIL: i16 = 0;
-    pub const INTERFACE: i16 = 8;
-    pub const GENERATION: i16 = 12;
+    pub(crate) const UNTIL: i16 = 0;
+    pub(crate) const INTERFACE: i16 = 8;
+    pub(crate) const GENERATION: i16 = 12;
     /// The Ethernet header that it leaves with.
-    pub const HEADER: i16 = 16;
+    pub(crate) const HEADER: i16 = 16;
 }
 
 /// Where on the stack names and values are built. Of eight bytes the later ones are written first: kernels before 6.8

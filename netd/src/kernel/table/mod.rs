@@ -25,7 +25,8 @@ use sha2::{Digest, Sha256};
 pub use expr::{Expr, Field, Verdict, ct_state, tcp_flag};
 pub use ranges::AddressRanges;
 pub(crate) use set::Counter;
-pub use set::{Contents, Element, Name, Set, SetFlags, Type, Value};
+pub(crate) use set::{Contents, Type};
+pub use set::{Element, Name, Set, SetFlags, Value};
 
 use self::batch::Batch;
 use super::KernelError;
@@ -91,7 +92,7 @@ pub struct Chain<A: Address = Ipv4Addr> {
 
 impl<A: Address> Chain<A> {
     /// The hash of each rule. The kernel stores it with the rule, so rules can be compared without decoding them.
-    pub fn tags(&self) -> Vec<String> {
+    pub(crate) fn tags(&self) -> Vec<String> {
         self.rules.iter().map(|rule| tag(rule)).collect()
     }
 }
@@ -194,7 +195,7 @@ impl<A: Address> Table<A> {
     }
 
     /// The number of successful transactions. Each advances the ruleset's generation by one.
-    pub fn commits(&self) -> u32 {
+    pub(crate) fn commits(&self) -> u32 {
         self.commits
     }
 

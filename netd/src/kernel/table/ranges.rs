@@ -35,17 +35,17 @@ impl<A: Address> AddressRanges<A> {
     }
 
     /// From what a set in the kernel holds.
-    pub fn from_ranges(ranges: Vec<(A, A)>, single: bool) -> Self {
+    pub(crate) fn from_ranges(ranges: Vec<(A, A)>, single: bool) -> Self {
         Self { ranges: if single { sorted(ranges) } else { merge(ranges) }, single }
     }
 
     /// All addresses of these networks.
-    pub fn of_networks<N: Network<Address = A>>(networks: impl IntoIterator<Item = N>) -> Self {
+    pub(crate) fn of_networks<N: Network<Address = A>>(networks: impl IntoIterator<Item = N>) -> Self {
         Self { ranges: merge(networks.into_iter().map(bounds).collect()), single: false }
     }
 
     /// These and those.
-    pub fn union(&self, other: &Self) -> Self {
+    pub(crate) fn union(&self, other: &Self) -> Self {
         Self { ranges: merge([self.ranges(), other.ranges()].concat()), single: false }
     }
 

@@ -23,7 +23,7 @@ impl<A: Address> Table<A> {
 
     /// Whether the table was loaded from the output of `nft list`. Such a copy can be months old, so unlike a table
     /// that an earlier netd left behind, it is no evidence of the cluster's state.
-    pub fn is_restored(&mut self) -> Result<bool, KernelError> {
+    pub(crate) fn is_restored(&mut self) -> Result<bool, KernelError> {
         let rules = self.dump(Message::GetRule, |_| {})?;
         Ok(self.are_from_nft(&rules))
     }

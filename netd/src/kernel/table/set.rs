@@ -11,7 +11,7 @@ pub type Name = Cow<'static, str>;
 
 /// The type of one part of a key or value, by nft's type number. Each part is padded to four bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Type {
+pub(crate) enum Type {
     /// The result of `numgen`, in host byte order.
     Number = 4,
     /// `ipv4_addr`, or `ipv6_addr` in a table for IPv6.
@@ -33,7 +33,7 @@ impl Type {
 
 /// What a set associates with its keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Contents {
+pub(crate) enum Contents {
     /// Nothing: a plain set.
     Keys,
     /// Nothing, and the keys are the bounds of intervals.

@@ -58,7 +58,7 @@ impl Announcer {
     }
 
     /// Follows a rotation of the gossip key.
-    pub fn set_keys(&self, keys: &GossipKeys) {
+    pub(crate) fn set_keys(&self, keys: &GossipKeys) {
         self.signer.set_keys(keys.all().map(|key| key.as_bytes()));
     }
 
@@ -67,7 +67,7 @@ impl Announcer {
     }
 
     /// Returns when all `nodes` have acknowledged the Pod's address, or after a second.
-    pub async fn announce(&self, uid: &str, pod: Ipv4Addr, nodes: &[Ipv4Addr]) {
+    pub(crate) async fn announce(&self, uid: &str, pod: Ipv4Addr, nodes: &[Ipv4Addr]) {
         let mut waiting: BTreeSet<Ipv4Addr> = nodes.iter().copied().collect();
         if waiting.is_empty() {
             return;
@@ -116,7 +116,7 @@ impl Announcer {
     }
 
     /// Handles a datagram from the gossip socket. Returns false if it is not an authentic announcement.
-    pub fn receive(&self, socket: &Arc<UdpSocket>, from: SocketAddr, datagram: &[u8]) -> bool {
+    pub(crate) fn receive(&self, socket: &Arc<UdpSocket>, from: SocketAddr, datagram: &[u8]) -> bool {
         let IpAddr::V4(node) = from.ip() else { return false };
         let Some((uid, address)) = self.open(ANNOUNCEMENT, node, datagram) else { return false };
         if address == reuse::NO_POD {

@@ -21,9 +21,9 @@ pub(crate) use self::custom_dns::DnsServers;
 use crate::kernel::family::{Address, derive_default};
 
 /// The Service whose ClusterIP is the address of the DNS server on every node.
-pub const DNS_SERVICE: &str = "kube-system/kube-dns";
+pub(crate) const DNS_SERVICE: &str = "kube-system/kube-dns";
 /// The port of the cluster DNS address.
-pub const DNS_PORT: u16 = 53;
+pub(crate) const DNS_PORT: u16 = 53;
 const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 const PROXY_NAME_LABEL: &str = "service.kubernetes.io/service-proxy-name";
 const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
@@ -222,7 +222,7 @@ impl<A: Address> Catalog<A> {
     }
 
     /// The ClusterIP of [`DNS_SERVICE`].
-    pub fn dns_address(&self) -> Option<A> {
+    pub(crate) fn dns_address(&self) -> Option<A> {
         self.service(DNS_SERVICE)?.cluster_ip
     }
 
@@ -233,7 +233,7 @@ impl<A: Address> Catalog<A> {
 
     /// For each /16 or /112 that has ClusterIPs, the smallest network that contains them. These networks lie
     /// inside the Service CIDR whatever its size, so netd does not need to be configured with it.
-    pub fn cluster_ip_ranges(&self) -> Vec<A::Network> {
+    pub(crate) fn cluster_ip_ranges(&self) -> Vec<A::Network> {
         let mut ranges = Vec::new();
         let mut next = self.cluster_ips.keys().next();
         while let Some(first) = next {
@@ -248,12 +248,12 @@ impl<A: Address> Catalog<A> {
     }
 
     /// The keys of the Services that were added, changed or removed, or whose slices were, since the last call.
-    pub fn take_changed(&mut self) -> BTreeSet<String> {
+    pub(crate) fn take_changed(&mut self) -> BTreeSet<String> {
         std::mem::take(&mut self.changed)
     }
 
     /// Stores a Service, or removes it. Returns whether anything changed.
-    pub fn set_service(&mut self, key: &str, service: Option<&Service>) -> bool {
+    pub(crate) fn set_service(&mut self, key: &str, service: Option<&Service>) -> bool {
         let record = service.map(|service| service_record::<A>(key, service));
         let record = record.filter(|record| !A::IS_IPV6 || record.cluster_ip.is_some());
         if self.service(key) == record.as_ref() {
@@ -286,7 +286,7 @@ impl<A: Address> Catalog<A> {
     }
 
     /// Stores an EndpointSlice, or removes it. Returns whether anything changed.
-    pub fn set_slice(&mut self, key: &str, slice: Option<&EndpointSlice>) -> bool {
+    pub(crate) fn set_slice(&mut self, key: &str, slice: Option<&EndpointSlice>) -> bool {
         let new = slice.and_then(|slice| Some((owner_of::<A>(key, slice)?, slice_record(slice))));
         let old = self.owners.get(key).and_then(|owner| Some((owner, self.slices.get(owner)?.get(key)?.as_ref())));
         if old == new.as_ref().map(|(owner, record)| (owner, record)) {
@@ -310,7 +310,7 @@ impl<A: Address> Catalog<A> {
     }
 
     /// Removes the Services that a complete list does not contain.
-    pub fn retain_services(&mut self, listed: &BTreeSet<String>) {
+    pub(crate) fn retain_services(&mut self, listed: &BTreeSet<String>) {
         let removed: Vec<String> = self.services.keys().filter(|key| !listed.contains(*key)).cloned().collect();
         for key in removed {
             self.set_service(&key, None);
@@ -318,7 +318,7 @@ impl<A: Address> Catalog<A> {
     }
 
     /// Removes the slices that a complete list does not contain.
-    pub fn retain_slices(&mut self, listed: &BTreeSet<String>) {
+    pub(crate) fn retain_slices(&mut self, listed: &BTreeSet<String>) {
         let removed: Vec<String> = self.owners.keys().filter(|key| !listed.contains(*key)).cloned().collect();
         for key in removed {
             self.set_slice(&key, None);

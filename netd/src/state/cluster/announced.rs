@@ -12,7 +12,7 @@ use crate::kernel::family::Mapping;
 impl Cluster {
     /// The addresses of the other live nodes that run a Pod whose ingress policy may admit this one.
     /// Empty if the API already shows the Pod's address.
-    pub fn nodes_admitting(&self, uid: &str, own: &str, view: &View) -> Vec<Ipv4Addr> {
+    pub(crate) fn nodes_admitting(&self, uid: &str, own: &str, view: &View) -> Vec<Ipv4Addr> {
         let Some(record) = self.pods.get(uid).filter(|pod| pod.addresses.is_empty() && !self.parsed.is_empty()) else {
             return Vec::new();
         };
@@ -35,7 +35,7 @@ impl Cluster {
     ///
     /// A node can only announce an address from its own pod CIDR, for a Pod that is bound to it, and the
     /// API's address takes precedence.
-    pub fn announce(&mut self, uid: &str, address: Ipv4Addr, sender: Ipv4Addr) -> bool {
+    pub(crate) fn announce(&mut self, uid: &str, address: Ipv4Addr, sender: Ipv4Addr) -> bool {
         let Some(pod) = self.pods.get_mut(uid).filter(|pod| !pod.finished && !pod.host_network) else { return false };
         let Some(node) = self.nodes.get(&pod.node).filter(|node| node.address == Some(sender)) else { return false };
         if !pod.addresses.is_empty() || !node.pod_cidrs.iter().any(|cidr| cidr.contains(address)) {

@@ -63,7 +63,7 @@ pub enum Kind {
 
 impl Kind {
     /// All of them.
-    pub const ALL: [Kind; 6] =
+    pub(crate) const ALL: [Kind; 6] =
         [Kind::Node, Kind::Namespace, Kind::NetworkPolicy, Kind::Pod, Kind::Service, Kind::EndpointSlice];
     /// The kinds without which nothing is planned. They share one watch, whose revision is the cluster's.
     pub const REQUIRED: [Kind; 4] = [Kind::Node, Kind::Namespace, Kind::NetworkPolicy, Kind::Pod];
@@ -71,12 +71,12 @@ impl Kind {
     pub const OPTIONAL: [Kind; 2] = [Kind::Service, Kind::EndpointSlice];
 
     /// Whether this is one of [`Kind::REQUIRED`].
-    pub fn is_required(self) -> bool {
+    pub(crate) fn is_required(self) -> bool {
         Self::REQUIRED.contains(&self)
     }
 
     /// API group and kind name.
-    pub fn group_and_name(self) -> (&'static str, &'static str) {
+    pub(crate) fn group_and_name(self) -> (&'static str, &'static str) {
         match self {
             Self::Node => ("", "Node"),
             Self::Namespace => ("", "Namespace"),
@@ -146,7 +146,7 @@ impl NodeRecord {
 /// A container port that is published on the Pod's node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(bound = "")]
-pub struct HostPort<A: Address = Ipv4Addr> {
+pub(crate) struct HostPort<A: Address = Ipv4Addr> {
     /// `None` publishes it on all of the node's addresses.
     pub host_ip: Option<A>,
     /// IANA protocol number.
@@ -203,7 +203,7 @@ impl PodRecord {
     }
 
     /// The ports to publish; none once the Pod has finished.
-    pub fn host_ports(&self) -> &[HostPort] {
+    pub(crate) fn host_ports(&self) -> &[HostPort] {
         if self.finished { &[] } else { &self.host_ports }
     }
 
@@ -371,7 +371,7 @@ impl Cluster {
     }
 
     /// An object is new or changed.
-    pub fn upsert(&mut self, kind: Kind, object: &Incoming) -> Result<(), ObjectError> {
+    pub(crate) fn upsert(&mut self, kind: Kind, object: &Incoming) -> Result<(), ObjectError> {
         let key = key_of(object);
         match kind {
             Kind::Node => {
@@ -478,12 +478,15 @@ impl Cluster {
     }
 
     /// While this stays the same, the policies mean the same for the same Pods of this node.
-    pub fn policy_inputs(&self) -> u64 {
+    pub(crate) fn policy_inputs(&self) -> u64 {
         self.policy_inputs
     }
 
     /// Keeps what the API shows of these Pods of this node; true when that is news.
-    pub fn remember_local<'u>(&mut self, uids: impl IntoIterator<Item = &'u (impl AsRef<str> + ?Sized + 'u)>) -> bool {
+    pub(crate) fn remember_local<'u>(
+        &mut self,
+        uids: impl IntoIterator<Item = &'u (impl AsRef<str> + ?Sized + 'u)>,
+    ) -> bool {
         let mut news = false;
         for uid in uids.into_iter().map(AsRef::as_ref) {
             if let Some(record) = self.pods.get(uid)
@@ -499,7 +502,7 @@ impl Cluster {
     }
 
     /// Forgets a Pod that was detached from this node.
-    pub fn forget_local(&mut self, uid: &str) {
+    pub(crate) fn forget_local(&mut self, uid: &str) {
         self.changes += u64::from(self.local.remove(uid).is_some());
     }
 
@@ -514,18 +517,18 @@ impl Cluster {
     }
 
     /// Does the API show a Pod that may use an address?
-    pub fn shows_pod(&self, uid: &str) -> bool {
+    pub(crate) fn shows_pod(&self, uid: &str) -> bool {
         self.pods.get(uid).is_some_and(|pod| !pod.finished)
     }
 
     /// Addresses that Pods are shown to have, or had when they were last seen here.
-    pub fn shown_addresses(&self) -> impl Iterator<Item = (&str, Ipv4Addr)> {
+    pub(crate) fn shown_addresses(&self) -> impl Iterator<Item = (&str, Ipv4Addr)> {
         let pods = self.pods.iter().chain(&self.local);
         pods.flat_map(|(uid, pod)| pod.addresses.iter().filter_map(|ip| v4(*ip)).map(move |ip| (uid.as_str(), ip)))
     }
 
     /// Whose pod CIDR it is.
-    pub fn node_of(&self, cidr: Ipv4Network) -> Option<String> {
+    pub(crate) fn node_of(&self, cidr: Ipv4Network) -> Option<String> {
         self.nodes.iter().find(|(_, node)| node.pod_cidrs.contains(&cidr)).map(|(name, _)| name.clone())
     }
 
@@ -535,7 +538,7 @@ impl Cluster {
     ///
     /// While the control plane answers (`api_is_fresh`), a Node whose lease is alive keeps its
     /// route although gossip holds it for dead: its netd may be restarting, its Pods are there.
-    pub fn node_routes(&self, own: &str, view: &View, api_is_fresh: bool) -> BTreeMap<Ipv4Network, Hop> {
+    pub(crate) fn node_routes(&self, own: &str, view: &View, api_is_fresh: bool) -> BTreeMap<Ipv4Network, Hop> {
         self.node_routes_of::<Ipv4Addr>(own, view, api_is_fresh)
     }
 

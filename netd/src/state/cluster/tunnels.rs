@@ -51,7 +51,7 @@ impl Cluster {
     }
 
     /// What a Node has published.
-    pub fn tunnel_of(&self, node: &str) -> Option<&NodeTunnel> {
+    pub(crate) fn tunnel_of(&self, node: &str) -> Option<&NodeTunnel> {
         self.tunnels.nodes.get(node)
     }
 

@@ -10,9 +10,9 @@ use super::respond::Question;
 use super::wire;
 
 /// The most answers kept.
-pub const MAX_ENTRIES: usize = 2048;
+pub(crate) const MAX_ENTRIES: usize = 2048;
 /// The most bytes of answers kept.
-pub const MAX_BYTES: usize = 512 * 1024;
+pub(crate) const MAX_BYTES: usize = 512 * 1024;
 /// No answer is kept longer than this many seconds.
 const MAX_TTL: u32 = 30;
 
@@ -26,7 +26,7 @@ struct Entry {
 
 /// When full, it evicts the answer that would expire first.
 #[derive(Debug, Default)]
-pub struct Cache {
+pub(crate) struct Cache {
     entries: HashMap<Question, Entry>,
     /// The number makes keys unique.
     expiry: BTreeMap<(Instant, u64), Question>,
@@ -71,7 +71,7 @@ impl Cache {
 
     /// The number of answers and their bytes.
     #[cfg(test)]
-    pub fn size(&self) -> (usize, usize) {
+    pub(crate) fn size(&self) -> (usize, usize) {
         (self.entries.len(), self.bytes)
     }
 }

@@ -12,7 +12,7 @@ const REFRESH_PERIOD: Duration = Duration::from_secs(1);
 
 /// This node's Pods and the node itself. Every node has a server, so nobody else has a reason to ask this one.
 #[derive(Debug)]
-pub struct AllowList {
+pub(crate) struct AllowList {
     pod_cidr: Ipv4Network,
     node_addresses: Vec<Ipv4Addr>,
     refreshed: Option<Instant>,
@@ -25,7 +25,7 @@ impl AllowList {
     }
 
     /// Whether `client` may ask.
-    pub fn allows(&mut self, client: IpAddr) -> bool {
+    pub(crate) fn allows(&mut self, client: IpAddr) -> bool {
         let IpAddr::V4(client) = client else { return false };
         if self.pod_cidr.contains(client) || self.node_addresses.contains(&client) {
             return true;
@@ -42,7 +42,7 @@ impl AllowList {
 
 /// Limits something in total and per client, so that one Pod cannot use it all.
 #[derive(Debug)]
-pub struct Limiter {
+pub(crate) struct Limiter {
     total: usize,
     per_client: usize,
     used: Mutex<(usize, HashMap<IpAddr, usize>)>,
@@ -50,7 +50,7 @@ pub struct Limiter {
 
 /// One unit of a [`Limiter`], released on drop.
 #[derive(Debug)]
-pub struct Permit(Arc<Limiter>, IpAddr);
+pub(crate) struct Permit(Arc<Limiter>, IpAddr);
 
 impl Limiter {
     /// With nothing in use.
@@ -59,7 +59,7 @@ impl Limiter {
     }
 
     /// `None` at either limit.
-    pub fn acquire(self: &Arc<Self>, client: IpAddr) -> Option<Permit> {
+    pub(crate) fn acquire(self: &Arc<Self>, client: IpAddr) -> Option<Permit> {
         let (total, clients) = &mut *self.used.lock().unwrap_or_else(PoisonError::into_inner);
         if *total >= self.total || clients.get(&client).is_some_and(|used| *used >= self.per_client) {
             return None;

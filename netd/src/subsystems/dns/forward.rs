@@ -48,7 +48,7 @@ struct State {
 }
 
 /// A caching forwarder. Concurrent identical questions share one exchange, which also ends a forwarding loop.
-pub struct Forwarder {
+pub(crate) struct Forwarder {
     source: Resolvers,
     state: Mutex<State>,
     lingering: Semaphore,
@@ -65,13 +65,13 @@ impl Forwarder {
     }
 
     /// The answer, if it is cached.
-    pub fn cached(&self, question: &Question) -> Option<Message> {
+    pub(crate) fn cached(&self, question: &Question) -> Option<Message> {
         self.state().cache.get(question, Instant::now())
     }
 
     /// The answer of the first resolver that has one, or else an error response. `own` is the cluster's DNS address,
     /// which is never asked.
-    pub async fn resolve(self: &Arc<Self>, question: Question, own: Option<Ipv4Addr>) -> Option<Message> {
+    pub(crate) async fn resolve(self: &Arc<Self>, question: Question, own: Option<Ipv4Addr>) -> Option<Message> {
         let mut pending = self.start(question, own)?;
         pending.wait_for(Option::is_some).await.ok().and_then(|answer| answer.clone())
     }

@@ -24,7 +24,7 @@ pub enum Resolvers {
 
 impl Resolvers {
     /// The files at their standard paths.
-    pub fn of_node() -> Self {
+    pub(crate) fn of_node() -> Self {
         Self::Files { node: "/etc/resolv.conf".into(), systemd: "/run/systemd/resolve/resolv.conf".into() }
     }
 

@@ -9,15 +9,15 @@ use super::wire;
 use super::zone::{self, Lookup, Zone};
 
 /// The largest UDP message sent or advertised. It needs no fragmentation on any usual link.
-pub const MAX_UDP_BYTES: u16 = 1232;
+pub(crate) const MAX_UDP_BYTES: u16 = 1232;
 /// The largest query that is read.
-pub const MAX_QUERY_BYTES: usize = 1232;
+pub(crate) const MAX_QUERY_BYTES: usize = 1232;
 /// The most ExternalName Services followed for one query.
 const MAX_ALIASES: usize = 8;
 
 /// How a query arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Transport {
+pub(crate) enum Transport {
     /// The response must fit the client's buffer.
     Udp,
     /// The response may have 65,535 bytes.
@@ -59,7 +59,7 @@ pub struct Response {
 
 impl Response {
     /// Sets the response code.
-    pub fn with_code(mut self, code: ResponseCode) -> Self {
+    pub(crate) fn with_code(mut self, code: ResponseCode) -> Self {
         self.message.metadata.response_code = code;
         self
     }
@@ -72,7 +72,7 @@ impl Response {
     }
 
     /// Appends the answer of the node's resolvers; without one the result is SERVFAIL.
-    pub fn complete(mut self, upstream: Option<Message>) -> Self {
+    pub(crate) fn complete(mut self, upstream: Option<Message>) -> Self {
         // musl ends its search at a failure, before it has tried the name itself.
         if !upstream.as_ref().is_some_and(wire::is_answer) && self.is_cluster_name_with_search_domain() {
             return self.with_code(ResponseCode::NXDomain);
@@ -95,7 +95,7 @@ impl Response {
     }
 
     /// Replaces the contents of `out`. If records do not fit, the additional section goes first, without the TC bit.
-    pub fn encode(mut self, out: &mut Vec<u8>) {
+    pub(crate) fn encode(mut self, out: &mut Vec<u8>) {
         loop {
             out.clear();
             let mut encoder = BinEncoder::new(out);
@@ -115,7 +115,7 @@ impl Response {
 }
 
 /// Answers a query as far as the zone can. A client that is not `allowed` learns nothing.
-pub fn respond(zone: &Zone, bytes: &[u8], transport: Transport, allowed: bool) -> Outcome {
+pub(crate) fn respond(zone: &Zone, bytes: &[u8], transport: Transport, allowed: bool) -> Outcome {
     let Ok(header) = Header::from_bytes(bytes) else { return Outcome::Ignore };
     if header.message_type != MessageType::Query {
         return Outcome::Ignore;
@@ -162,7 +162,7 @@ pub fn respond(zone: &Zone, bytes: &[u8], transport: Transport, allowed: bool) -
 }
 
 /// The OPT record of this server.
-pub fn edns(dnssec_ok: bool) -> Edns {
+pub(crate) fn edns(dnssec_ok: bool) -> Edns {
     let mut edns = Edns::new();
     edns.set_max_payload(MAX_UDP_BYTES).set_dnssec_ok(dnssec_ok);
     edns

@@ -21,7 +21,7 @@ use super::{Lookups, Resolvers, SharedZone};
 /// Queries that wait for the node's resolvers, in total and per client. Further ones get SERVFAIL.
 const MAX_FORWARDED: (usize, usize) = (1024, 256);
 /// TCP connections, in total and per client. Further ones are closed.
-pub const MAX_CONNECTIONS: (usize, usize) = (256, 64);
+pub(crate) const MAX_CONNECTIONS: (usize, usize) = (256, 64);
 /// How long a TCP client may take to send a query or to read a response.
 const TCP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Room for a burst of queries. The kernel caps it at net.core.rmem_max.
@@ -57,7 +57,7 @@ impl Sockets {
 }
 
 /// What all queries share.
-pub struct Server {
+pub(crate) struct Server {
     zone: SharedZone,
     forwarder: Arc<Forwarder>,
     forwarded: Arc<Limiter>,

@@ -19,7 +19,7 @@ use super::tests::{cluster_ip, external, large, query, summary};
 use super::wire::framed;
 use super::{Resolvers, SharedZone};
 
-pub const DEADLINE: Duration = Duration::from_secs(30);
+pub(crate) const DEADLINE: Duration = Duration::from_secs(30);
 
 /// UDP and TCP on the same free port.
 pub async fn sockets() -> (Sockets, SocketAddr) {

@@ -20,7 +20,7 @@ fn port(name: &str, protocol: Protocol, number: u16) -> Port {
 }
 
 /// A dual-stack Service's addresses are separated by a comma.
-pub fn cluster_ip(addresses: &str) -> Option<Service> {
+pub(crate) fn cluster_ip(addresses: &str) -> Option<Service> {
     let addresses = addresses.split(',').map(|address| address.parse().unwrap()).collect();
     let ports = vec![port("http", Protocol::Tcp, 80), port("stats", Protocol::Udp, 8125)];
     Some(Service { target: Target::ClusterIp(addresses), ports, slices: Vec::new() })
@@ -65,7 +65,7 @@ fn zone() -> Zone {
     zone
 }
 
-pub fn query(name: &str, record_type: RecordType) -> Message {
+pub(crate) fn query(name: &str, record_type: RecordType) -> Message {
     let mut message = Message::query();
     message.metadata.recursion_desired = true;
     message.add_query(Query::query(Name::from_ascii(format!("{name}.")).unwrap(), record_type));
@@ -91,7 +91,7 @@ fn forwarded(zone: &Zone, name: &str, record_type: RecordType) -> Option<String>
 }
 
 /// The response code if it is an error, then the sorted data of the answers.
-pub fn summary(message: &Message) -> String {
+pub(crate) fn summary(message: &Message) -> String {
     let mut parts: Vec<String> = message.answers.iter().map(|record| record.data.to_string()).collect();
     parts.sort();
     if message.response_code != ResponseCode::NoError {

@@ -42,25 +42,25 @@ fn layout(record_type: RecordType) -> &'static [Field] {
 }
 
 /// Whether the response says what the name has, or that it does not exist, rather than reporting an error.
-pub fn is_answer(response: &Message) -> bool {
+pub(crate) fn is_answer(response: &Message) -> bool {
     matches!(response.response_code, ResponseCode::NoError | ResponseCode::NXDomain)
 }
 
 /// A message with the length prefix of DNS over TCP.
-pub fn framed(message: &[u8]) -> io::Result<Vec<u8>> {
+pub(crate) fn framed(message: &[u8]) -> io::Result<Vec<u8>> {
     let length = u16::try_from(message.len()).map_err(io::Error::other)?;
     Ok([&length.to_be_bytes(), message].concat())
 }
 
 /// The header and the question, whatever follows them.
-pub fn decode_question(bytes: &[u8]) -> Option<Message> {
+pub(crate) fn decode_question(bytes: &[u8]) -> Option<Message> {
     let mut decoder = BinDecoder::new(bytes);
     let header = Header::read(&mut decoder).ok()?;
     question(&header, &mut decoder)
 }
 
 /// The whole message without its OPT record; `None` if it is cut off or malformed.
-pub fn decode(bytes: &[u8]) -> Option<Message> {
+pub(crate) fn decode(bytes: &[u8]) -> Option<Message> {
     let mut decoder = BinDecoder::new(bytes);
     let header = Header::read(&mut decoder).ok()?;
     let mut message = question(&header, &mut decoder)?;

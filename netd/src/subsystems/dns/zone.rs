@@ -11,11 +11,11 @@ use hickory_proto::rr::{Name, RData, Record, RecordType};
 use trellis_model::policy::Protocol;
 
 /// The cluster domain.
-pub const DOMAIN: &str = "cluster.local";
+pub(crate) const DOMAIN: &str = "cluster.local";
 /// The TTL of every record and of negative answers, in seconds.
 pub const TTL: u32 = 5;
 /// The most records in one answer. More would not fit into a TCP message.
-pub const MAX_RECORDS: usize = 1000;
+pub(crate) const MAX_RECORDS: usize = 1000;
 /// The version of the specification, served as `dns-version.cluster.local`.
 const SCHEMA_VERSION: &str = "1.1.0";
 
@@ -169,7 +169,7 @@ impl Zone {
     }
 
     /// The IPv4 ClusterIP of `kube-system/kube-dns`, to which Pods send their queries.
-    pub fn server_address(&self) -> Option<Ipv4Addr> {
+    pub(crate) fn server_address(&self) -> Option<Ipv4Addr> {
         let service = self.services.get("kube-dns.kube-system")?;
         service.cluster_ips().iter().find_map(|address| match address {
             IpAddr::V4(address) => Some(*address),
@@ -178,7 +178,7 @@ impl Zone {
     }
 
     /// The record that accompanies a negative answer about `owner` and says how long it may be cached.
-    pub fn soa(&self, owner: &Name) -> Record {
+    pub(crate) fn soa(&self, owner: &Name) -> Record {
         let apex = if APEX.zone_of(owner) { &*APEX } else { owner };
         record(apex, self.soa_data())
     }

@@ -96,7 +96,7 @@ impl Recorder {
     }
 
     /// Where the DNS server records its answers.
-    pub fn lookups(&self) -> Lookups {
+    pub(crate) fn lookups(&self) -> Lookups {
         self.lookups.clone()
     }
 

@@ -35,11 +35,11 @@ use crate::kernel::table::{AddressRanges, Chain, Expr, Family, Field, Hook, Snap
 use crate::state::cluster::NodeRecord;
 
 /// The table's name.
-pub const TABLE: &str = "trellis-nat";
+pub(crate) const TABLE: &str = "trellis-nat";
 /// Its chain, at the postrouting hook.
 pub const POSTROUTING: &str = "postrouting";
 /// The set of addresses that see the Pods' own.
-pub const CLUSTER: &str = "cluster";
+pub(crate) const CLUSTER: &str = "cluster";
 
 /// Opens a handle for the masquerade table in the calling thread's network namespace.
 pub fn open_table() -> Result<Table, KernelError> {
@@ -91,7 +91,7 @@ impl<A: Address> Masquerade<A> {
 
     /// With the nodes that the kernel's table has besides.
     #[must_use]
-    pub fn keeping(mut self, found: Option<&Snapshot>) -> Self {
+    pub(crate) fn keeping(mut self, found: Option<&Snapshot>) -> Self {
         if let Some(found) = found.filter(|found| !found.restored) {
             self.cluster = self.cluster.union(&AddressRanges::of_set(found, CLUSTER));
         }

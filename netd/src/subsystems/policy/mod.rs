@@ -44,7 +44,8 @@ mod sync;
 mod table;
 
 pub(crate) use gateways::Gateways;
-pub use plan::{ActualTable, SetContent, Step, after, plan, plan_keeping, rebuild};
+pub use plan::{ActualTable, SetContent, Step, after, plan};
+pub(crate) use plan::{plan_keeping, rebuild};
 pub use recording::{Outcome, Record};
 pub(crate) use sync::Enforcer;
 pub(crate) use table::open_twin;
@@ -62,9 +63,9 @@ use crate::kernel::table::{AddressRanges, short_hash};
 use crate::subsystems::services::HAIRPIN_MARK;
 
 /// The table's name.
-pub const TABLE: &str = "trellis";
+pub(crate) const TABLE: &str = "trellis";
 /// The set of this node's Pod addresses.
-pub const LOCAL: &str = "local";
+pub(crate) const LOCAL: &str = "local";
 /// The chain at the forward hook.
 pub const FORWARD: &str = "forward";
 /// The chain that applies egress policy to DNS queries, before DNAT sends them to the node's server.
@@ -81,7 +82,7 @@ pub enum Direction {
 
 impl Direction {
     /// Both, in the order in which a packet meets them.
-    pub const BOTH: [Direction; 2] = [Direction::Egress, Direction::Ingress];
+    pub(crate) const BOTH: [Direction; 2] = [Direction::Egress, Direction::Ingress];
 
     /// The verdict map of this direction.
     pub fn map(self) -> &'static str {
@@ -165,7 +166,7 @@ impl<A: Address> fmt::Display for Rule<A> {
 
 impl<A: Address> Rule<A> {
     /// A short name of the rule's content, kept in the kernel beside it.
-    pub fn tag(&self) -> String {
+    pub(crate) fn tag(&self) -> String {
         crate::kernel::table::tag(&table::expressions(self))
     }
 }
@@ -209,13 +210,13 @@ impl<A: Address> Ruleset<A> {
     }
 
     /// With all Pods of this node, those that nothing is known of as well.
-    pub fn with_local(mut self, addresses: impl IntoIterator<Item = A>) -> Self {
+    pub(crate) fn with_local(mut self, addresses: impl IntoIterator<Item = A>) -> Self {
         self.local.extend(addresses);
         self
     }
 
     /// Adds egress filtering for the node's DNS server, if the cluster has a DNS address.
-    pub fn with_dns(mut self, address: Option<A>) -> Self {
+    pub(crate) fn with_dns(mut self, address: Option<A>) -> Self {
         self.chains.extend(address.map(|address| (PREROUTING.into(), vec![Rule::DispatchDns(address)])));
         self
     }
@@ -264,7 +265,11 @@ impl<A: Address> Ruleset<A> {
 
 /// May this connection go on? The same decision as the table's, for connections that began
 /// before it; `nodes` are the own node's addresses, which reach every Pod here.
-pub fn permits<A: Address>(connection: &Connection<A>, policies: &BTreeMap<A, PodPolicy>, nodes: &BTreeSet<A>) -> bool {
+pub(crate) fn permits<A: Address>(
+    connection: &Connection<A>,
+    policies: &BTreeMap<A, PodPolicy>,
+    nodes: &BTreeSet<A>,
+) -> bool {
     let is_hairpin = connection.source == connection.destination;
     if is_hairpin || nodes.contains(&connection.source) || nodes.contains(&connection.destination) {
         return true;

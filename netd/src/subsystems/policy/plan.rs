@@ -103,7 +103,7 @@ pub fn plan<A: Address>(desired: &Ruleset<A>, actual: Option<&ActualTable<A>>) -
 
 /// As [`plan`], but for Pods whose policy in the kernel may be newer than what is desired: an
 /// isolation of theirs that is there stays as it is, one that is missing is added.
-pub fn plan_keeping<A: Address>(
+pub(crate) fn plan_keeping<A: Address>(
     desired: &Ruleset<A>,
     actual: Option<&ActualTable<A>>,
     kept: &BTreeSet<A>,
@@ -156,7 +156,11 @@ pub fn after<A: Address>(
 
 /// The table written anew. What the chains of kept Pods said cannot be read from the kernel: who
 /// was isolated there and would not be any more is closed until more is known.
-pub fn rebuild<A: Address>(desired: &Ruleset<A>, actual: Option<&ActualTable<A>>, kept: &BTreeSet<A>) -> Vec<Step<A>> {
+pub(crate) fn rebuild<A: Address>(
+    desired: &Ruleset<A>,
+    actual: Option<&ActualTable<A>>,
+    kept: &BTreeSet<A>,
+) -> Vec<Step<A>> {
     let mut ruleset = desired.clone();
     for direction in Direction::BOTH {
         let found = actual.map(|actual| isolated(actual, direction)).unwrap_or_default();

@@ -108,7 +108,7 @@ fn unreachable<A: Address>(destination: A::Network, metric: u32) -> Route<A> {
 }
 
 /// The nodes with a direct hop that are not on-link. A router in between would not know where to send Pod packets.
-pub fn off_link(desired: &DesiredRoutes, actual: &ActualRoutes) -> BTreeMap<Ipv4Network, Ipv4Addr> {
+pub(crate) fn off_link(desired: &DesiredRoutes, actual: &ActualRoutes) -> BTreeMap<Ipv4Network, Ipv4Addr> {
     let on_link = OnLink::new(actual.underlay, &actual.routes);
     let nodes = desired.routes.iter().filter_map(|(cidr, hop)| match hop {
         Hop::Node(address) if !on_link.contains(*address) => Some((*cidr, *address)),

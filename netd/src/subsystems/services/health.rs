@@ -33,7 +33,7 @@ pub struct HealthCheck {
 pub type HealthChecks = BTreeMap<String, HealthCheck>;
 
 /// Listens on the port of every health check until the sender is dropped.
-pub async fn serve_health_checks(checks: watch::Receiver<HealthChecks>) {
+pub(crate) async fn serve_health_checks(checks: watch::Receiver<HealthChecks>) {
     serve_health_checks_of::<Ipv4Addr>(checks).await;
 }
 

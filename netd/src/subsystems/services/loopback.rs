@@ -52,7 +52,7 @@ pub(super) fn plan<A: Address>(pods: &BTreeMap<A, Vec<HostPort<A>>>) -> Loopback
 }
 
 /// Runs the relays until the sender is dropped.
-pub async fn serve_loopback_ports(mut wanted: watch::Receiver<LoopbackPorts>) {
+pub(crate) async fn serve_loopback_ports(mut wanted: watch::Receiver<LoopbackPorts>) {
     let (mut tasks, mut running) = (JoinSet::new(), BTreeMap::new());
     loop {
         let ports = wanted.borrow_and_update().clone();

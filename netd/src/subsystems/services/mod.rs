@@ -17,10 +17,12 @@ mod sync;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use health::serve_health_checks;
 pub(crate) use health::serve_health_checks_of;
-pub use health::{HealthCheck, HealthChecks, serve_health_checks};
-pub use loopback::{LoopbackPort, LoopbackPorts, serve_loopback_ports};
-pub use ruleset::TABLE;
+pub use health::{HealthCheck, HealthChecks};
+pub(crate) use loopback::serve_loopback_ports;
+pub use loopback::{LoopbackPort, LoopbackPorts};
+pub(crate) use ruleset::TABLE;
 pub(crate) use sync::{Listeners, Proxy};
 
 use crate::kernel::KernelError;

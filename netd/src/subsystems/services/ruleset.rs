@@ -32,7 +32,7 @@ use crate::kernel::table::{
 };
 
 /// The name of the table, in the `ip` and `ip6` families.
-pub const TABLE: &str = "trellis-services";
+pub(crate) const TABLE: &str = "trellis-services";
 /// Marks the first packet of a connection that this table translated.
 const SERVICE_MARK: u32 = 0x4000;
 /// The two bits of the mark with which the rules from `trellis node check` flag a source that firewalld bans.

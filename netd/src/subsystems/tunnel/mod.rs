@@ -145,7 +145,7 @@ impl Plan {
     /// Under WireGuard, confines the ranges from which nodes get their Pod CIDRs. A range that contains a node's
     /// address is left out, because the nodes would be cut off from each other.
     #[must_use]
-    pub fn with_pod_network(mut self, ranges: &[Ipv4Network], own: Ipv4Addr) -> Self {
+    pub(crate) fn with_pod_network(mut self, ranges: &[Ipv4Network], own: Ipv4Addr) -> Self {
         if self.device == Some(Device::Wireguard) {
             let has_node = |range: &Ipv4Network| self.peers.iter().chain([&own]).any(|node| range.contains(*node));
             self.confined = ranges.iter().copied().filter(|range| !has_node(range)).collect();

@@ -16,5 +16,5 @@ mod speaker;
 pub use candidacy::Candidacies;
 pub(crate) use candidacy::Planner;
 pub(crate) use handover::open_table;
-pub use report::Reporter;
-pub use speaker::Speaker;
+pub(crate) use report::Reporter;
+pub(crate) use speaker::Speaker;

@@ -18,7 +18,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Reports whenever a Service's status disagrees with the speaker.
 #[derive(Debug)]
-pub struct Reporter {
+pub(crate) struct Reporter {
     pub(super) candidacies: watch::Receiver<Candidacies>,
     pub(super) held: watch::Receiver<BTreeSet<Ipv4Addr>>,
     pub(super) restarting: watch::Receiver<bool>,

@@ -22,7 +22,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(10);
 const MAX_HANDOVER: Duration = Duration::from_secs(4);
 
 /// Holds virtual IPs for as long as it exists. It has its own thread, because a late advertisement moves an address.
-pub struct Speaker {
+pub(crate) struct Speaker {
     shared: Shared,
     _thread: RuntimeThread,
 }
@@ -61,7 +61,7 @@ impl Speaker {
     }
 
     /// Tells the control plane what this speaker holds.
-    pub fn reporter(&self) -> Reporter {
+    pub(crate) fn reporter(&self) -> Reporter {
         let Shared { candidacies, held, restarting, .. } = &self.shared;
         Reporter { candidacies: candidacies.clone(), held: held.subscribe(), restarting: restarting.subscribe() }
     }

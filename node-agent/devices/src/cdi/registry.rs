@@ -83,7 +83,7 @@ impl Registry {
     }
 
     /// The edits for devices named `VENDOR/CLASS=NAME`, in the order in which to apply them.
-    pub fn edits(&self, names: &[String]) -> Result<Vec<&Edits>, CdiError> {
+    pub(crate) fn edits(&self, names: &[String]) -> Result<Vec<&Edits>, CdiError> {
         let (mut edits, mut seen_names, mut seen_files) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
         for name in names.iter().filter(|name| seen_names.insert(*name)) {
             let (file, device) = self.find(name)?;

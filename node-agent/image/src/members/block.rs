@@ -20,7 +20,7 @@ impl Block {
     }
 
     /// Old Sun programs added up signed bytes.
-    pub fn has_valid_checksum(&self) -> bool {
+    pub(crate) fn has_valid_checksum(&self) -> bool {
         let bytes = || self.0[..CHECKSUM.start].iter().chain(b"        ").chain(&self.0[CHECKSUM.end..]);
         let Some(stated) = octal(&self.0[CHECKSUM]) else { return false };
         stated == bytes().map(|byte| i64::from(*byte)).sum::<i64>()
@@ -69,7 +69,7 @@ impl Block {
         number(&self.0[136..148])
     }
 
-    pub fn type_flag(&self) -> u8 {
+    pub(crate) fn type_flag(&self) -> u8 {
         self.0[156]
     }
 

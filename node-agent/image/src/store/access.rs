@@ -169,7 +169,7 @@ impl Shared {
             || images.any(|record| record.is_open_to(reader))
     }
 
-    pub fn add_reader(&self, reader: &Reader, diff_id: &str) {
+    pub(crate) fn add_reader(&self, reader: &Reader, diff_id: &str) {
         if let Some(layer) = self.index().layers.get_mut(diff_id).filter(|layer| layer.readers.len() < MAX_GRANTS) {
             layer.readers.insert(reader.clone());
         }

@@ -122,7 +122,7 @@ impl Machine {
     }
 
     /// All init containers have done their work.
-    pub fn initialized(&self) -> bool {
+    pub(crate) fn initialized(&self) -> bool {
         self.initialized
     }
 

@@ -285,7 +285,7 @@ impl Client {
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub fn reopen_logs(&mut self, id: &str) -> Result<(), ClientError> {
+    pub(crate) fn reopen_logs(&mut self, id: &str) -> Result<(), ClientError> {
         self.done(&Request::ReopenLogs { id: id.to_owned() }, "reopen_logs")
     }
 

@@ -36,14 +36,14 @@ pub use types::*;
 pub const VERSION: u32 = 1;
 
 /// The oldest protocol version this build still speaks (N-1; there is none before 1).
-pub const OLDEST_VERSION: u32 = 1;
+pub(crate) const OLDEST_VERSION: u32 = 1;
 
 /// The largest frame either side accepts: a container spec with environment and seccomp filter
 /// is below 200 kB; Kubernetes bounds an object at 1.5 MB.
 pub const MAX_FRAME_BYTES: usize = 2 * 1024 * 1024;
 
 /// The most descriptors that travel beside one frame (stdin, stdout, stderr and one spare).
-pub const MAX_FRAME_FDS: usize = 4;
+pub(crate) const MAX_FRAME_FDS: usize = 4;
 
 /// The newest version in both lists, or `None`.
 #[must_use]

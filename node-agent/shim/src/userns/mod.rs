@@ -44,7 +44,7 @@ impl UserNamespace {
     }
 
     /// Moves this process into new network, IPC and UTS namespaces that the Pod's root owns.
-    pub fn enter_owned_namespaces(&self) -> Result<(), SandboxError> {
+    pub(crate) fn enter_owned_namespaces(&self) -> Result<(), SandboxError> {
         let create = || {
             self.join()?;
             Ok(unshare(OWNED.iter().map(|(_, flag)| *flag).collect())?)
@@ -60,7 +60,7 @@ impl UserNamespace {
 
     /// Writes as the Pod's root, so that IDs in the value are the Pod's. Which sysctls only the node's root may write
     /// depends on the kernel.
-    pub fn write_sysctl(&self, path: &Path, value: &str) -> io::Result<()> {
+    pub(crate) fn write_sysctl(&self, path: &Path, value: &str) -> io::Result<()> {
         match with_child(|| self.join().and_then(|()| fs::write(path, value)), |_| Ok(())) {
             Err(e) if e.kind() == io::ErrorKind::PermissionDenied => fs::write(path, value),
             Err(e) if e.kind() == io::ErrorKind::InvalidInput && path.ends_with("ping_group_range") => {
@@ -72,7 +72,7 @@ impl UserNamespace {
 
     /// An idmapped mount refuses new files from the node's root. Until the result is dropped, this process creates them
     /// as the Pod's root, and keeps its capabilities.
-    pub fn create_files_as_root(&self) -> Result<FileOwner, SandboxError> {
+    pub(crate) fn create_files_as_root(&self) -> Result<FileOwner, SandboxError> {
         let error = |e| SandboxError::new("act as the root of", "the user namespace", e);
         let capabilities = rustix::thread::capabilities(None).map_err(error)?;
         let owner = FileOwner(());
@@ -86,7 +86,7 @@ impl UserNamespace {
     }
 }
 
-pub struct FileOwner(());
+pub(crate) struct FileOwner(());
 
 impl Drop for FileOwner {
     fn drop(&mut self) {
@@ -100,7 +100,7 @@ fn set_file_owner(id: u32) {
 }
 
 /// The node's ID for a container's. An unmapped one, which no process can take, counts as the Pod's root.
-pub fn on_node(users: Option<&UserNamespace>, id: u32) -> u32 {
+pub(crate) fn on_node(users: Option<&UserNamespace>, id: u32) -> u32 {
     users.map_or(id, |users| users.ids.on_node(id).unwrap_or(users.ids.first()))
 }
 

@@ -25,7 +25,7 @@ use crate::sources::{attach, has_option};
 const STAGING: &str = "/dev/shm";
 
 /// Tests whether this node can map a tmpfs, which nearly every Pod's token is on, and the file system of `dir`.
-pub fn check(dir: &Path) -> Result<(), SandboxError> {
+pub(crate) fn check(dir: &Path) -> Result<(), SandboxError> {
     let staging = enter_staging()?;
     let ids = IdRange::starting_at(IdRange::LENGTH).unwrap_or_else(|| unreachable!("the lowest valid range"));
     let users = UserNamespace::create(ids, staging)?;
@@ -33,7 +33,12 @@ pub fn check(dir: &Path) -> Result<(), SandboxError> {
 }
 
 /// Mounts a container's root. The mapped layers are attached in `scratch` meanwhile.
-pub fn overlay(users: &UserNamespace, layers: Overlay<'_>, scratch: &Path, target: &Path) -> Result<(), SandboxError> {
+pub(crate) fn overlay(
+    users: &UserNamespace,
+    layers: Overlay<'_>,
+    scratch: &Path,
+    target: &Path,
+) -> Result<(), SandboxError> {
     let attach_mapped = |source: &Path, name: &str| {
         let (tree, place) = (mapped_clone(users, source)?, scratch.join(name));
         let attached = fs::create_dir_all(scratch).and_then(|()| attach(&tree, &place, true));
@@ -52,13 +57,18 @@ pub fn overlay(users: &UserNamespace, layers: Overlay<'_>, scratch: &Path, targe
 }
 
 /// Whether a mount brings files from the node. The shim's own mounts do not.
-pub fn needs_mapping(mount: &Mount, shm: &Path, is_volume: bool) -> bool {
+pub(crate) fn needs_mapping(mount: &Mount, shm: &Path, is_volume: bool) -> bool {
     is_bind(mount) && (is_volume || !is_cgroup(mount) && mount.source().as_deref() != Some(shm))
 }
 
 /// Maps the clone of a mount's source. An image volume, which is an overlay, and a device's read-only libraries may stay
 /// unmapped: the container then has only the rights that their modes give to others.
-pub fn map_source(users: &UserNamespace, tree: &OwnedFd, mount: &Mount, volume: Option<&Volume>) -> io::Result<()> {
+pub(crate) fn map_source(
+    users: &UserNamespace,
+    tree: &OwnedFd,
+    mount: &Mount,
+    volume: Option<&Volume>,
+) -> io::Result<()> {
     let is_overlay = fstatfs(tree)?.filesystem_type() == OVERLAYFS_SUPER_MAGIC;
     let is_optional = has_option(mount, "ro") && volume.is_none_or(|volume| volume.pod_owned && is_overlay);
     match map(users, tree) {
@@ -69,7 +79,7 @@ pub fn map_source(users: &UserNamespace, tree: &OwnedFd, mount: &Mount, volume: 
 
 /// Makes the spec join the user namespace. libcontainer then works as the Pod's root, which can enter neither the agent's
 /// directories nor another process's in `/proc`. So all that it opens is bound into a tmpfs that only this helper sees.
-pub fn hand_over(users: &UserNamespace, spec: &mut Spec) -> Result<(), SandboxError> {
+pub(crate) fn hand_over(users: &UserNamespace, spec: &mut Spec) -> Result<(), SandboxError> {
     let staging = enter_staging()?;
     let mut count = 0;
     let mut expose = |source: &Path, depth: OpenTreeFlags, changes: &[MountChange<'_>]| {

@@ -22,12 +22,12 @@ const TERMINATION_LOG: &str = "/dev/termination-log";
 const SIGTERM: i32 = 15;
 
 /// A new container ID. Log collectors and monitoring agents expect 64 hexadecimal digits.
-pub fn new_id() -> String {
+pub(crate) fn new_id() -> String {
     format!("{}{}", uuid::Uuid::new_v4().simple(), uuid::Uuid::new_v4().simple())
 }
 
 /// Sees that the image is here.
-pub async fn ensure_image(step: Step, c: Container) -> Message {
+pub(crate) async fn ensure_image(step: Step, c: Container) -> Message {
     let name = c.image.clone().unwrap_or_default();
     let policy = image::policy(&c);
     let failed = |reason: &str, message: String| Message::ImageFailed {
@@ -269,7 +269,7 @@ fn files(step: &Step, c: &Container, own: &Path) -> std::io::Result<Vec<Mount>> 
 }
 
 /// spec.lifecycle.stopSignal, the image's STOPSIGNAL, or SIGTERM.
-pub fn stop_signal(c: &Container, image: Option<&str>) -> i32 {
+pub(crate) fn stop_signal(c: &Container, image: Option<&str>) -> i32 {
     let spec = c.lifecycle.as_ref().and_then(|l| l.stop_signal.as_deref());
     spec.or(image).and_then(parse_signal).unwrap_or(SIGTERM)
 }

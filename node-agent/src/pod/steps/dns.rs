@@ -9,7 +9,7 @@ const CATCH_UP_LIMIT: Duration = Duration::from_secs(5);
 const POLL_PERIOD: Duration = Duration::from_millis(50);
 
 /// Writes the Pod's hosts, resolv.conf and hostname files.
-pub async fn write_etc(step: &Step, pod_ips: &[String]) -> Result<(), String> {
+pub(crate) async fn write_etc(step: &Step, pod_ips: &[String]) -> Result<(), String> {
     let servers = cluster_nameservers(step).await;
     let dir = step.dir.etc();
     let written = etc::write(&dir, &step.pod, pod_ips, &servers);

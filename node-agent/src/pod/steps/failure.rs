@@ -20,7 +20,7 @@ pub(crate) struct Failure {
 
 impl Failure {
     /// A fault of the spec, the image or a volume's files.
-    pub fn lasting(message: String) -> Self {
+    pub(crate) fn lasting(message: String) -> Self {
         Self { message, retry: Retry::WithBackoff, inputs: None }
     }
 
@@ -30,7 +30,7 @@ impl Failure {
     }
 
     /// Sends `event` if an input changes before the next attempt. Report the failure first.
-    pub async fn send_on_change(self, mailbox: &Mailbox, event: Event) {
+    pub(crate) async fn send_on_change(self, mailbox: &Mailbox, event: Event) {
         let Some(mut inputs) = self.inputs else { return };
         if tokio::time::timeout(RECHECK + OVERLAP, inputs.changed()).await.is_ok() {
             drop(mailbox.send(Message::Event(event)).await);

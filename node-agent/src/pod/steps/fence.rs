@@ -22,7 +22,7 @@ const RENEW_EVERY: Duration = Duration::from_millis(250);
 const READ_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Keeps extending the deadline. Returns at once for a Pod that is not fenced.
-pub async fn keep_renewing(step: Step) {
+pub(crate) async fn keep_renewing(step: Step) {
     if node_loss::fence_after(&step.pod.metadata).is_none() {
         return;
     }
@@ -36,7 +36,7 @@ pub async fn keep_renewing(step: Step) {
 }
 
 /// Succeeds if the Pod is not fenced, or its shim now has a deadline in the future.
-pub async fn renew(step: &Step) -> Result<(), String> {
+pub(crate) async fn renew(step: &Step) -> Result<(), String> {
     extend(step, Urgency::Now).await
 }
 

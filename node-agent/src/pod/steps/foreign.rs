@@ -13,7 +13,7 @@ use trellis_sandbox::{
 use trellis_shim_protocol::launch::cgroup_path;
 
 /// Only its end can change what such a shim answers; the Pod is then made anew.
-pub const ASK_AGAIN: Duration = Duration::from_secs(60);
+pub(crate) const ASK_AGAIN: Duration = Duration::from_secs(60);
 /// Between two looks at processes that were asked to end.
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
 

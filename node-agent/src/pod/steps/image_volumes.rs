@@ -10,7 +10,7 @@ use trellis_image::Image;
 
 /// Mounts the image volumes that are not mounted yet. A failed pull is retried with back-off, or when `retry`
 /// changes; dropping its sender cancels.
-pub async fn mount_all(step: &Step, mut retry: watch::Receiver<()>) -> Result<(), String> {
+pub(crate) async fn mount_all(step: &Step, mut retry: watch::Receiver<()>) -> Result<(), String> {
     for v in step.pod.spec.iter().flat_map(|s| s.volumes.iter().flatten()) {
         let Some(source) = &v.image else { continue };
         let dir = places(step).of(v);

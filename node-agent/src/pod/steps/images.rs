@@ -54,7 +54,7 @@ type Found = (Arc<Image>, Source);
 
 impl Request<'_> {
     /// The image, and the message of its `Pulled` Event.
-    pub async fn obtain(&mut self) -> Result<(Arc<Image>, String), ImageError> {
+    pub(crate) async fn obtain(&mut self) -> Result<(Arc<Image>, String), ImageError> {
         let (name, began) = (self.attempt.name, Instant::now());
         let full_name = trellis_image::normalize(name)?;
         let may_check = self.may_check()?;

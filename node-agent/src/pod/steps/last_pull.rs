@@ -30,13 +30,13 @@ impl LastPull {
         Self { outcome: pod_dir.join(&file), confirmation: memory_dir.join(file) }
     }
 
-    pub fn outcome(&self) -> Option<Outcome> {
+    pub(crate) fn outcome(&self) -> Option<Outcome> {
         let text = fs::read_to_string(&self.outcome).ok()?;
         Some(if text == REFUSED { Outcome::Refused } else { Outcome::Image(text) })
     }
 
     /// Returns once the outcome would survive a power cut.
-    pub async fn record(self, outcome: Outcome) {
+    pub(crate) async fn record(self, outcome: Outcome) {
         if self.outcome().as_ref() == Some(&outcome) {
             return;
         }
@@ -51,11 +51,11 @@ impl LastPull {
     }
 
     /// Whether the registry has served the image to this Pod since the node booted.
-    pub fn is_confirmed(&self) -> bool {
+    pub(crate) fn is_confirmed(&self) -> bool {
         self.confirmation.exists()
     }
 
-    pub fn confirm(&self) {
+    pub(crate) fn confirm(&self) {
         let created = fs::create_dir_all(trellis_atomic_file::directory_of(&self.confirmation));
         if let Err(error) = created.and_then(|()| fs::write(&self.confirmation, "")) {
             tracing::warn!(%error, "cannot record that the registry served an image");

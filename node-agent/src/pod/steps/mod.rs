@@ -20,7 +20,8 @@ mod user_namespace;
 pub mod volumes;
 
 use super::event::{Event, Note};
-pub use crate::context::{Context, STARTS_AT_ONCE};
+pub use crate::context::Context;
+pub(crate) use crate::context::STARTS_AT_ONCE;
 use crate::{
     api,
     runtime::{
@@ -34,7 +35,7 @@ use k8s_openapi::api::core::v1::Pod;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 /// All ConfigMaps and Secrets that a Pod refers to: volumes, env, pull secrets, and the one that holds its tokens.
-pub fn references(pod: &Pod) -> BTreeSet<(RefKind, String)> {
+pub(crate) fn references(pod: &Pod) -> BTreeSet<(RefKind, String)> {
     let mut all = volume::references(pod);
     all.extend(api::tokens::are_needed(pod).then(|| (RefKind::Secret, api::tokens::secret_name(pod))));
     if let Some(spec) = &pod.spec {
@@ -79,12 +80,12 @@ impl Step {
     }
 
     /// spec.hostNetwork
-    pub fn host_network(&self) -> bool {
+    pub(crate) fn host_network(&self) -> bool {
         self.pod.spec.as_ref().and_then(|s| s.host_network).unwrap_or(false)
     }
 
     /// The addresses its processes see: the node's on the node's network.
-    pub fn pod_ips(&self) -> Vec<String> {
+    pub(crate) fn pod_ips(&self) -> Vec<String> {
         if self.host_network() { self.ctx.host_ips(&self.pod) } else { self.addresses.clone() }
     }
 
@@ -126,7 +127,7 @@ impl Step {
 }
 
 /// Takes the object out of the API.
-pub async fn delete_from_api(step: Step) -> Event {
+pub(crate) async fn delete_from_api(step: Step) -> Event {
     match api::delete_pod(&step.ctx.conn, &step.pod).await {
         Ok(()) => Event::ApiDeleted,
         Err(error) => Event::TeardownFailed { message: error.to_string() },

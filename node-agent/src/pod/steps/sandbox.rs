@@ -52,7 +52,7 @@ const LOOK_AGAIN: Duration = Duration::from_millis(200);
 const SHIM_MEMORY_BYTES: u64 = 8 << 20;
 
 /// The limits of the Pod's cgroup, which also holds its shim.
-pub fn pod_limits(pod: &Pod) -> trellis_shim_protocol::CgroupLimits {
+pub(crate) fn pod_limits(pod: &Pod) -> trellis_shim_protocol::CgroupLimits {
     let mut limits = resources::pod_cgroup(pod);
     if !capabilities::AVAILABLE.contains(&oci_spec::runtime::Capability::SysResource) {
         limits.memory_bytes = limits.memory_bytes.map(|bytes| bytes.saturating_add(SHIM_MEMORY_BYTES));
@@ -295,7 +295,7 @@ fn remove_layers(dir: &PodDir, held: &HashSet<&str>) {
 }
 
 /// Is there somebody behind a shim's socket, though he may not answer now?
-pub async fn listens(dir: &Path) -> bool {
+pub(crate) async fn listens(dir: &Path) -> bool {
     match tokio::net::UnixStream::connect(dir.join(SOCKET)).await {
         Ok(_) => true,
         Err(error) => !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused),
@@ -349,7 +349,7 @@ fn oom_exit(cgroup_root: &str, uid: &str) -> Option<Exit> {
 }
 
 /// Tells the worker of every exit, whatever happens to the stream; returns when the shim is gone.
-pub async fn follow(shim: Shim, tx: Mailbox, cgroup_root: String, uid: String) {
+pub(crate) async fn follow(shim: Shim, tx: Mailbox, cgroup_root: String, uid: String) {
     let mut after = 0;
     loop {
         match shim.events(after).await {

@@ -28,7 +28,7 @@ const AGAIN: Duration = Duration::from_secs(60);
 
 /// What a Pod's volumes are made of.
 #[derive(Debug)]
-pub struct Sources {
+pub(crate) struct Sources {
     /// The volumes.
     names: BTreeSet<String>,
     held: Held,
@@ -119,7 +119,7 @@ pub(super) async fn check_restores(step: &Step) -> Result<(), MountError> {
 }
 
 /// Mounts lost CSI and NFS volumes again, so that no container starts on an empty directory.
-pub async fn check_mounts(step: &Step, container: &Container) -> Result<(), String> {
+pub(crate) async fn check_mounts(step: &Step, container: &Container) -> Result<(), String> {
     let mut names = used::at_start(&step.pod);
     names.extend(used::by_container(container).cloned());
     mount_csi(&narrowed(step, &names), &step.ctx.csi.volumes_of(step.uid())).await?;
@@ -144,7 +144,7 @@ async fn mount_csi(step: &Step, names: &BTreeSet<String>) -> Result<(), String> 
 }
 
 /// Rewrites what changed and maintains CSI volumes, as long as it is polled; `object` has the Pod as it is now.
-pub async fn keep_sources_fresh(step: Step, sources: Sources, object: watch::Receiver<Arc<Pod>>) {
+pub(crate) async fn keep_sources_fresh(step: Step, sources: Sources, object: watch::Receiver<Arc<Pod>>) {
     let step = narrowed(&step, &sources.names);
     let record = |note| step.ctx.recorder.note(&step.pod, note);
     let exposing = expose::maintain(&step, sources.is_exposed);
@@ -236,7 +236,7 @@ fn container_resources(pod: &Pod) -> impl Iterator<Item = &Option<ResourceRequir
 }
 
 /// Where this Pod's volumes lie.
-pub fn places(step: &Step) -> Places {
+pub(crate) fn places(step: &Step) -> Places {
     let memory = volume::memory_dir(&step.ctx.run_dir, step.uid());
     let kubelet = step.ctx.kubelet.root().to_owned();
     let (disk, mut published) = (step.dir.volumes(), step.ctx.csi.paths(step.uid()));

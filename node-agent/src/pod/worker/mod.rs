@@ -52,7 +52,7 @@ const IMAGE_CHANGE_DELAY: Duration = Duration::from_secs(2);
 const HANDBACK_DELAY: Duration = Duration::from_secs(2);
 
 /// One Pod.
-pub struct Worker {
+pub(crate) struct Worker {
     ctx: Arc<Context>,
     pod: Arc<Pod>,
     dir: PodDir,

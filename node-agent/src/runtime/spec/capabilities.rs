@@ -7,7 +7,7 @@ use trellis_model::linux_capabilities::NAMES;
 use trellis_shim_protocol::defaults;
 
 /// The agent's bounding set, which its shims inherit.
-pub static AVAILABLE: LazyLock<Capabilities> = LazyLock::new(|| {
+pub(crate) static AVAILABLE: LazyLock<Capabilities> = LazyLock::new(|| {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("CapBnd:")?.trim(), 16).ok());
     from_mask(mask.unwrap_or(u64::MAX))
@@ -23,7 +23,7 @@ fn parse(names: &[String]) -> Capabilities {
 }
 
 /// Removes what is not `available` from the spec. Returns those of them that the container asked for by name.
-pub fn restrict(spec: &mut Spec, c: &Container, available: &Capabilities) -> Vec<String> {
+pub(crate) fn restrict(spec: &mut Spec, c: &Container, available: &Capabilities) -> Vec<String> {
     if let Some(process) = spec.process_mut()
         && let Some(wanted) = process.capabilities().as_ref().and_then(|sets| sets.bounding().as_ref())
     {

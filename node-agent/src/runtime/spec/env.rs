@@ -9,7 +9,7 @@ use trellis_volume::Places;
 pub use trellis_volume::inputs::{Facts, RefKind, Refs, container_named, field, resource};
 
 /// The ConfigMaps and Secrets that a container's env needs.
-pub fn references(c: &Container) -> BTreeSet<(RefKind, String)> {
+pub(crate) fn references(c: &Container) -> BTreeSet<(RefKind, String)> {
     let mut all = BTreeSet::new();
     for from in c.env_from.iter().flatten() {
         all.extend(from.config_map_ref.iter().map(|r| (RefKind::ConfigMap, r.name.clone())));
@@ -23,7 +23,7 @@ pub fn references(c: &Container) -> BTreeSet<(RefKind, String)> {
 }
 
 /// All variables in order; of a name that comes twice the later one counts. Blocks to read the files of `fileKeyRef`.
-pub fn resolve(
+pub(crate) fn resolve(
     pod: &Pod,
     c: &Container,
     refs: &Refs,

@@ -194,7 +194,7 @@ fn refuse_nul(env: &[String], argv: &[String], cwd: &str) -> Result<(), SpecErro
 }
 
 /// The folders that the image declares as volumes, where the root is read-only: its programs count on writing there.
-pub fn image_volumes(image: &ImageConfiguration, spec: &Spec) -> Vec<PathBuf> {
+pub(crate) fn image_volumes(image: &ImageConfiguration, spec: &Spec) -> Vec<PathBuf> {
     let read_only = spec.root().as_ref().and_then(|r| r.readonly()) == Some(true);
     let config = image.config().as_ref().filter(|_| read_only);
     let volumes = config.and_then(|c| c.volumes().as_ref()).into_iter().flatten();

@@ -16,7 +16,7 @@ const SHARES_PER_CPU: u64 = 1024;
 /// The kernel's smallest and largest shares.
 const SHARES_RANGE: (u64, u64) = (2, 262_144);
 /// Processes and threads of a container, and of a Pod: a fork bomb ends here, a JVM does not.
-pub const PIDS_LIMIT: i64 = 16_384;
+pub(crate) const PIDS_LIMIT: i64 = 16_384;
 /// Shim and runtime work within the limits, and were seen to need up to half of this.
 const START_BYTES: i64 = 4 << 20;
 
@@ -75,7 +75,7 @@ fn request_of(c: &Container, name: &str) -> Option<Quantity> {
 }
 
 /// A container's limits. Without its own it has the Pod-level ones, so that its runtime can size itself by them.
-pub fn container_cgroup(pod: &Pod, c: &Container) -> CgroupLimits {
+pub(crate) fn container_cgroup(pod: &Pod, c: &Container) -> CgroupLimits {
     let (own, shared) = (limits_of(c.resources.as_ref()), limits_of(pod_resources::of_pod(pod)));
     // An init container may name more than the Pod, and cgroup v1 refuses a quota above that of a parent.
     let lowest = |limits: [i64; 2]| limits.into_iter().filter(|limit| *limit > 0).min();
@@ -117,7 +117,7 @@ fn container_oom_score(pod: &Pod, c: &Container, node_memory_bytes: u64) -> i32 
 }
 
 /// kubelet's `GetContainerOOMScoreAdjust`.
-pub fn oom_score_adj(qos: &str, memory_request_bytes: i64, node_memory_bytes: u64) -> i32 {
+pub(crate) fn oom_score_adj(qos: &str, memory_request_bytes: i64, node_memory_bytes: u64) -> i32 {
     match qos {
         "Guaranteed" => -997,
         "BestEffort" => 1000,
@@ -131,7 +131,7 @@ pub fn oom_score_adj(qos: &str, memory_request_bytes: i64, node_memory_bytes: u6
 }
 
 /// The Pod's own cgroup: limits only where the Pod or every container has one. A limit of 0 is none.
-pub fn pod_cgroup(pod: &Pod) -> CgroupLimits {
+pub(crate) fn pod_cgroup(pod: &Pod) -> CgroupLimits {
     let Some(spec) = pod_resources::effective_spec(pod) else { return CgroupLimits::default() };
     let is_limited = |amount: fn(Amounts) -> i64| {
         let mut containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
@@ -152,7 +152,7 @@ pub fn pod_cgroup(pod: &Pod) -> CgroupLimits {
 
 /// Why a start failed, with the likely cause if one of these containers has hardly any memory: whoever the kernel kills
 /// for that says nothing.
-pub fn start_failure(error: &impl std::fmt::Display, containers: &[Container]) -> String {
+pub(crate) fn start_failure(error: &impl std::fmt::Display, containers: &[Container]) -> String {
     let starved = containers.iter().find_map(|c| {
         let limits = c.resources.as_ref()?.limits.as_ref()?;
         let too_small = (1..START_BYTES).contains(&Amounts::from_map(Some(limits)).memory_bytes);

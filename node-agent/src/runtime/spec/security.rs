@@ -14,13 +14,13 @@ pub(super) fn thermal_paths(cpus: &Path) -> Vec<String> {
 }
 
 /// `securityContext.privileged`.
-pub fn is_privileged(c: &Container) -> bool {
+pub(crate) fn is_privileged(c: &Container) -> bool {
     c.security_context.as_ref().and_then(|s| s.privileged).unwrap_or(false)
 }
 
 /// Privileged containers may write to /sys and their cgroups. A Pod on the host network gets a new sysfs like any
 /// other: a bind of the node's would bring the node's cgroup mounts, and a JVM would size its heap by those.
-pub fn adjust_mounts(mounts: &mut [Mount], privileged: bool) {
+pub(crate) fn adjust_mounts(mounts: &mut [Mount], privileged: bool) {
     for m in mounts.iter_mut().filter(|m| privileged && m.destination().starts_with("/sys")) {
         let options = m.options().clone().unwrap_or_default();
         m.set_options(Some(options.into_iter().filter(|o| o != "ro").collect()));

@@ -24,7 +24,7 @@ const UMASK: u32 = 0o022;
 
 /// The image's user database.
 #[derive(Clone, Debug, Default)]
-pub struct UserDb {
+pub(crate) struct UserDb {
     /// `/etc/passwd`
     pub passwd: String,
     /// `/etc/group`
@@ -48,7 +48,7 @@ pub struct Resolved {
 
 impl Resolved {
     /// As the OCI spec has it.
-    pub fn to_oci(&self) -> User {
+    pub(crate) fn to_oci(&self) -> User {
         let mut user = User::default();
         user.set_uid(self.uid).set_gid(self.gid).set_umask(Some(UMASK));
         // The primary group is a supplementary one, too, as other runtimes have it.
@@ -94,7 +94,7 @@ fn entries(text: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Decides who `c` of `pod` runs as, given the image's USER.
-pub fn resolve(db: &UserDb, image_user: &str, pod: &Pod, c: &Container) -> Result<Resolved, SpecError> {
+pub(crate) fn resolve(db: &UserDb, image_user: &str, pod: &Pod, c: &Container) -> Result<Resolved, SpecError> {
     let pod_context = pod.spec.as_ref().and_then(|s| s.security_context.clone()).unwrap_or_default();
     let context = c.security_context.clone().unwrap_or_default();
     let number = |v: Option<i64>| v.and_then(|v| u32::try_from(v).ok());

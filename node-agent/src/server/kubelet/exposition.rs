@@ -19,20 +19,20 @@ pub(super) struct Family<'a> {
 }
 
 impl Exposition {
-    pub fn measured_at(time: Timestamp) -> Self {
+    pub(crate) fn measured_at(time: Timestamp) -> Self {
         Self { text: String::new(), timestamp: Some(time.as_millisecond()) }
     }
 
-    pub fn gauge<'a>(&'a mut self, name: &'a str, help: &str) -> Family<'a> {
+    pub(crate) fn gauge<'a>(&'a mut self, name: &'a str, help: &str) -> Family<'a> {
         self.family(name, "gauge", help)
     }
 
-    pub fn counter<'a>(&'a mut self, name: &'a str, help: &str) -> Family<'a> {
+    pub(crate) fn counter<'a>(&'a mut self, name: &'a str, help: &str) -> Family<'a> {
         self.family(name, "counter", help)
     }
 
     /// By convention, a name that ends with `_total` is a counter's, and any other a gauge's.
-    pub fn metric<'a>(&'a mut self, name: &'a str, help: &str) -> Family<'a> {
+    pub(crate) fn metric<'a>(&'a mut self, name: &'a str, help: &str) -> Family<'a> {
         self.family(name, if name.ends_with("_total") { "counter" } else { "gauge" }, help)
     }
 
@@ -41,13 +41,13 @@ impl Exposition {
         Family { out: self, name }
     }
 
-    pub fn finish(self) -> String {
+    pub(crate) fn finish(self) -> String {
         self.text
     }
 }
 
 impl Family<'_> {
-    pub fn sample(&mut self, labels: &[(&str, &str)], value: impl Display) {
+    pub(crate) fn sample(&mut self, labels: &[(&str, &str)], value: impl Display) {
         let text = &mut self.out.text;
         text.push_str(self.name);
         for (index, (label, value)) in labels.iter().enumerate() {

@@ -145,7 +145,7 @@ impl Kubelet {
     }
 
     /// `request` has the connection's [`PeerInfo`] in its extensions.
-    pub async fn respond(&self, request: &Parts) -> Response {
+    pub(crate) async fn respond(&self, request: &Parts) -> Response {
         let (code, content_type, body) = match self.serve(request).await {
             Ok((content_type, body)) => (StatusCode::OK, content_type, body),
             Err(error) => (error.code(), TEXT, Body::new(format!("{error}\n"))),

@@ -38,7 +38,7 @@ impl FileSystem {
         })
     }
 
-    pub fn inodes_used(&self) -> u64 {
+    pub(crate) fn inodes_used(&self) -> u64 {
         self.inodes.saturating_sub(self.inodes_free)
     }
 }

@@ -264,7 +264,7 @@ impl Mounter {
     }
 
     /// Locks the volumes that have no Pod and no operation in progress.
-    pub fn lock_unused(&self) -> Vec<VolumeLock> {
+    pub(crate) fn lock_unused(&self) -> Vec<VolumeLock> {
         let records = self.records.lock();
         let unused = records.values().filter(|record| record.publications.is_empty());
         let try_lock =
@@ -273,7 +273,7 @@ impl Mounter {
     }
 
     /// Unstages a volume from [`Self::lock_unused`] and removes its record.
-    pub async fn forget(&self, lock: VolumeLock, plugins: &Plugins) -> Result<(), CsiError> {
+    pub(crate) async fn forget(&self, lock: VolumeLock, plugins: &Plugins) -> Result<(), CsiError> {
         if let Some(record) = self.records.get(&lock.id).filter(|record| record.is_staged) {
             let plugin = plugins.get(&lock.id.driver)?;
             unstage(&record, &plugin).await?;

@@ -28,7 +28,7 @@ pub(super) struct VolumeId {
 }
 
 impl VolumeId {
-    pub fn unique_name(&self) -> String {
+    pub(crate) fn unique_name(&self) -> String {
         csi::unique_name(&self.driver, &self.handle)
     }
 }
@@ -102,12 +102,12 @@ impl Record {
         }
     }
 
-    pub fn staging_path(&self) -> PathBuf {
+    pub(crate) fn staging_path(&self) -> PathBuf {
         let driver = self.kubelet_dir.join("plugins/kubernetes.io/csi").join(&self.id.driver);
         driver.join(digest(&[&self.id.handle])).join("globalmount")
     }
 
-    pub fn target_path(&self, publication: &Publication) -> PathBuf {
+    pub(crate) fn target_path(&self, publication: &Publication) -> PathBuf {
         let volumes = self.kubelet_dir.join("pods").join(&publication.pod).join("volumes/kubernetes.io~csi");
         volumes.join(&publication.directory).join("mount")
     }
@@ -117,7 +117,7 @@ impl Record {
         self.is_staged || self.publications.iter().any(|publication| publication.state != State::Reserved)
     }
 
-    pub fn update_fence(&mut self) {
+    pub(crate) fn update_fence(&mut self) {
         if !self.publications.is_empty() {
             let all: Option<Vec<u32>> = self.publications.iter().map(|one| one.fence_seconds).collect();
             self.fence_seconds = all.and_then(|all| all.into_iter().max());
@@ -177,7 +177,7 @@ impl Records {
         self.lock().values().flat_map(|record| &record.publications).map(|one| one.pod.clone()).collect()
     }
 
-    pub fn used_by(&self, pod: &str) -> BTreeSet<VolumeId> {
+    pub(crate) fn used_by(&self, pod: &str) -> BTreeSet<VolumeId> {
         self.collect(pod, |record, _| Some(record.id.clone()))
     }
 
@@ -216,7 +216,7 @@ impl Records {
     }
 
     /// Saves what has been undone. That must work on a full disk, where the old record only repeats a call.
-    pub async fn save_undone(&self, record: &Record) {
+    pub(crate) async fn save_undone(&self, record: &Record) {
         if let Err(error) = self.save(record).await {
             tracing::warn!(%error, "cannot update the record of a CSI volume");
             self.remember(record);

@@ -92,15 +92,15 @@ impl Source {
         self.persistent.as_ref().map(|(_, volume)| volume)
     }
 
-    pub fn access_modes(&self) -> &[String] {
+    pub(crate) fn access_modes(&self) -> &[String] {
         self.volume().and_then(|volume| volume.spec.as_ref()?.access_modes.as_deref()).unwrap_or_default()
     }
 
-    pub fn is_once_pod(&self) -> bool {
+    pub(crate) fn is_once_pod(&self) -> bool {
         self.access_modes().iter().any(|mode| mode == "ReadWriteOncePod")
     }
 
-    pub fn publication(&self, pod: &Pod, volume: &Volume) -> Publication {
+    pub(crate) fn publication(&self, pod: &Pod, volume: &Volume) -> Publication {
         let persistent_name = self.volume().and_then(|volume| volume.metadata.name.clone());
         Publication {
             pod: pod.metadata.uid.clone().unwrap_or_default(),

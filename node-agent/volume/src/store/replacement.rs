@@ -91,7 +91,7 @@ impl Replacement {
         sync_parents(&marker)
     }
 
-    pub fn is_swapped(&self) -> bool {
+    pub(crate) fn is_swapped(&self) -> bool {
         !self.has(NEW_DIRECTORY) && !self.has(NEW_IMAGE)
     }
 

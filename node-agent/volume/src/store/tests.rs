@@ -28,7 +28,7 @@ impl Node {
     }
 
     /// `None` where images cannot be mounted.
-    pub fn with_loop_devices(test: &str) -> Option<Self> {
+    pub(crate) fn with_loop_devices(test: &str) -> Option<Self> {
         let can_mount = rustix::process::geteuid().is_root() && Path::new("/dev/loop-control").exists();
         if !can_mount {
             eprintln!("SKIPPED: {test}: needs root and loop devices");

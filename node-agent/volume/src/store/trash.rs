@@ -156,7 +156,7 @@ impl Store {
 
 impl TrashEntry {
     /// The `nodePath` of its disk.
-    pub fn node_path(&self) -> Option<&Path> {
+    pub(crate) fn node_path(&self) -> Option<&Path> {
         self.disk.node_path()
     }
 
@@ -166,16 +166,16 @@ impl TrashEntry {
     }
 
     /// Its files, if it was a directory.
-    pub fn data_directory(&self) -> PathBuf {
+    pub(crate) fn data_directory(&self) -> PathBuf {
         self.holder.join(DATA)
     }
 
     /// Whether an undelete is reading it or has staged it.
-    pub fn is_in_use(&self) -> bool {
+    pub(crate) fn is_in_use(&self) -> bool {
         self.holder != self.directory() || Pin::is_held(&self.holder)
     }
 
-    pub fn save_size(&self, size: TrashSize) -> Result<(), StoreError> {
+    pub(crate) fn save_size(&self, size: TrashSize) -> Result<(), StoreError> {
         let _lock = self.lock();
         let Ok(Some(mut stored)) = read_record(&self.directory()) else { return Ok(()) };
         stored.record.size = Some(size);

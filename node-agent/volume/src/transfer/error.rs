@@ -71,7 +71,7 @@ pub(super) enum TransferError {
 
 impl TransferError {
     /// Whether it concerns the whole call, and not just one of its volumes.
-    pub fn ends_call(&self) -> bool {
+    pub(crate) fn ends_call(&self) -> bool {
         matches!(self, Self::Stalled(_) | Self::StalledWhileFrozen(_) | Self::Disconnected | Self::Stopping)
     }
 }

@@ -38,7 +38,7 @@ impl Fence {
 
     /// The revision of the installed copy; 0 if the volume was created on this node. Unlike the fence, it also holds
     /// for a PersistentVolume that a restore created again under its name.
-    pub fn installed_at(&self) -> Result<u64, FileError> {
+    pub(crate) fn installed_at(&self) -> Result<u64, FileError> {
         Ok(file::read::<Record>(&self.path, VERSION)?.map_or(0, |record| record.revision))
     }
 
@@ -56,7 +56,7 @@ impl Fence {
 
     /// For a restore, whose staged data already shows that it is current. A higher revision can only be from a history
     /// that the cluster has lost, and must not keep the restore from finishing.
-    pub fn reset(&self, revision: u64) -> Result<(), TransferError> {
+    pub(crate) fn reset(&self, revision: u64) -> Result<(), TransferError> {
         let directory = self.path.parent().unwrap_or(&self.path);
         std::fs::create_dir_all(directory).map_err(FileError::io(directory))?;
         Ok(file::write(&self.path, &Record { version: VERSION, uid: self.uid.clone(), revision })?)

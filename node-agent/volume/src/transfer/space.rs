@@ -19,12 +19,12 @@ pub(super) struct Space {
 }
 
 impl Space {
-    pub fn is_low(&self) -> bool {
+    pub(crate) fn is_low(&self) -> bool {
         self.bytes < self.margin.bytes || self.inodes.is_some_and(|inodes| inodes < self.margin.inodes)
     }
 
     /// What can be used before the trash gives way.
-    pub fn above_margin(self) -> Self {
+    pub(crate) fn above_margin(self) -> Self {
         let bytes = self.bytes.saturating_sub(self.margin.bytes);
         let inodes = self.inodes.map(|inodes| inodes.saturating_sub(self.margin.inodes));
         Self { device: self.device, bytes, inodes, margin: TrashSize::default() }

@@ -26,7 +26,7 @@ pub(super) struct User {
 }
 
 impl Volume {
-    pub fn decode(ctx: &Context, json: &[u8]) -> Result<Self, TransferError> {
+    pub(crate) fn decode(ctx: &Context, json: &[u8]) -> Result<Self, TransferError> {
         let object = serde_json::from_slice(json).map_err(|_| TransferError::BadRequest("invalid PersistentVolume"))?;
         let location = Store::new(&ctx.data_dir).locate(&object)?;
         let volume = Self { object, location };

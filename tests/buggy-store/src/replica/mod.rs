@@ -102,7 +102,7 @@ impl Replica {
         Ok(())
     }
 
-    pub fn expire_values(&mut self) {
+    pub(crate) fn expire_values(&mut self) {
         self.state.values.clear();
     }
 

@@ -103,7 +103,7 @@ pub(super) fn entries(folder: &Path) -> Vec<PathBuf> {
 }
 
 impl Library {
-    pub fn among(files: &[PathBuf], may_fetch: bool, budget: &mut Budget) -> Self {
+    pub(crate) fn among(files: &[PathBuf], may_fetch: bool, budget: &mut Budget) -> Self {
         let mut this = Self { may_fetch, ..Self::default() };
         for file in files {
             if let Some((name, version)) = archived(file) {

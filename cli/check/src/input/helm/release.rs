@@ -43,7 +43,7 @@ impl Release {
         Self { chart, name: name.to_owned(), namespace: namespace.to_owned(), ..Self::default() }
     }
 
-    pub fn into_chart(self, coverage: Coverage) -> Chart {
+    pub(crate) fn into_chart(self, coverage: Coverage) -> Chart {
         let mut values = self.values;
         values.extend(self.settings.into_iter().map(|setting| Value::from_iter([(setting.path, setting.value)])));
         Chart { name: self.chart.name, values, coverage }
@@ -189,7 +189,7 @@ impl Release {
         Some(this)
     }
 
-    pub fn of_kustomization(content: &Value, folder: &Path, budget: &mut Budget) -> Vec<Self> {
+    pub(crate) fn of_kustomization(content: &Value, folder: &Path, budget: &mut Budget) -> Vec<Self> {
         let home = folder.join(content["helmGlobals"]["chartHome"].as_str().unwrap_or("charts"));
         let release = |entry: &Value| {
             let name = text(&entry["name"]);

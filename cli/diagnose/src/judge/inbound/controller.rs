@@ -153,7 +153,7 @@ impl<'a> Controller<'a> {
     }
 
     /// Traefik's, with their ports.
-    pub fn entry_points(&self) -> impl Iterator<Item = (&str, Option<u16>)> {
+    pub(crate) fn entry_points(&self) -> impl Iterator<Item = (&str, Option<u16>)> {
         self.flags.iter().filter_map(|(flag, address)| {
             let name = flag.strip_prefix("entrypoints.")?.strip_suffix(".address")?;
             Some((name, address.trim_end_matches("/tcp").rsplit(':').next()?.parse().ok()))
@@ -177,7 +177,7 @@ impl<'a> Controller<'a> {
     }
 
     /// The port of its Pod that a port or node port of its Service leads to.
-    pub fn behind_port(&self, cx: Context<'a>, number: u16) -> Option<Server<'a>> {
+    pub(crate) fn behind_port(&self, cx: Context<'a>, number: u16) -> Option<Server<'a>> {
         let port = self.services(cx).into_iter().find_map(|service| ServicePort::dialed(service, number))?;
         Some(Server { pod: self.pod, port: port.target_in(&PodView::from_pod(self.pod))? })
     }
@@ -196,7 +196,7 @@ impl<'a> Controller<'a> {
     }
 
     /// Its Service has port 80 or 443, but not the other one, which the URL needs.
-    pub fn lacks_port(&self, cx: Context<'a>, url: &Url) -> bool {
+    pub(crate) fn lacks_port(&self, cx: Context<'a>, url: &Url) -> bool {
         url.port.is_none()
             && self.behind_port(cx, url.port()).is_none()
             && self.behind_port(cx, url.with_other_scheme().port()).is_some()

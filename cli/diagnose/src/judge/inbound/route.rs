@@ -172,7 +172,7 @@ impl<'a> Route<'a> {
     }
 
     /// A pattern is taken to match whatever starts with its literal part.
-    pub fn matches_path(&self, path: &str) -> bool {
+    pub(crate) fn matches_path(&self, path: &str) -> bool {
         if self.is_pattern() || self.path_type == PathType::Other {
             return path.starts_with(self.prefix());
         }
@@ -182,7 +182,7 @@ impl<'a> Route<'a> {
         path.strip_prefix(self.path.trim_end_matches('/')).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     }
 
-    pub fn is_pattern(&self) -> bool {
+    pub(crate) fn is_pattern(&self) -> bool {
         self.path.contains(PATTERN_CHARACTERS)
     }
 
@@ -203,7 +203,7 @@ impl<'a> Route<'a> {
     }
 
     /// Whether the application may get another path than the client sent.
-    pub fn may_rewrite(&self, product: Product) -> bool {
+    pub(crate) fn may_rewrite(&self, product: Product) -> bool {
         match (self.owner, product) {
             (Owner::HttpRoute(_), _) => self.has_filters,
             (_, Product::Traefik) => self.annotation(MIDDLEWARES).is_some(),

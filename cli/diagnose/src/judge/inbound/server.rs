@@ -42,7 +42,7 @@ impl<'a> Server<'a> {
     }
 
     /// Changes the scheme if the port speaks only the other one. A TLS server may answer plain HTTP with 400.
-    pub fn get_in_any_scheme(self, cx: Context<'a>, url: Url) -> Option<Exchange<'a>> {
+    pub(crate) fn get_in_any_scheme(self, cx: Context<'a>, url: Url) -> Option<Exchange<'a>> {
         let first = self.get(cx, url)?;
         let is_understood = first.status().is_some_and(|status| first.url.is_https || status != 400);
         if is_understood {
@@ -75,7 +75,7 @@ impl<'a> Exchange<'a> {
     }
 
     /// The server has that path, even if it wants a login, another method or another protocol version.
-    pub fn is_served(&self) -> bool {
+    pub(crate) fn is_served(&self) -> bool {
         self.status().is_some_and(|status| status < 500 && !matches!(status, 400 | 403 | 404 | 421))
     }
 
@@ -97,7 +97,7 @@ impl<'a> Exchange<'a> {
     }
 
     /// Judges the application's own reply. If the user has not named the path, only a server error is a problem.
-    pub fn blame_application(&self, cx: Context<'a>, is_asked: bool) -> Vec<Finding> {
+    pub(crate) fn blame_application(&self, cx: Context<'a>, is_asked: bool) -> Vec<Finding> {
         if self.is_served() {
             cx.checked(self.describe());
             return Vec::new();

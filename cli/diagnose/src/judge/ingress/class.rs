@@ -84,7 +84,7 @@ impl<'a> Class<'a> {
     }
 
     /// Why no controller may have taken the Ingress. A request that is served refutes it.
-    pub fn not_taken(&self, cx: Context<'a>) -> Option<Finding> {
+    pub(crate) fn not_taken(&self, cx: Context<'a>) -> Option<Finding> {
         let (ingress, classes) = (self.ingress, self.all.as_ref()?);
         let finding = |cause: &str, fix: &str| Some(Finding::new(Reason::NoIngressController, cause, fix).likely());
         let has_class_name = ingress.spec().ingress_class_name.is_some();
@@ -134,7 +134,7 @@ impl<'a> Class<'a> {
         finding(&cause, "start or install that controller, or use the class of one that runs")
     }
 
-    pub fn note_address(&self, cx: Context<'_>, is_served: bool) {
+    pub(crate) fn note_address(&self, cx: Context<'_>, is_served: bool) {
         if has_address(self.ingress) {
             cx.checked("a controller has given it an address");
         } else if is_served && self.product == Product::Traefik {

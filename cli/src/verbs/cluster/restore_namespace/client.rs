@@ -43,7 +43,7 @@ pub(super) struct Client<'a> {
 
 impl Client<'_> {
     /// Fails if the step is blocked.
-    pub async fn take(&self, step: Step) -> Result<Outcome, CliError> {
+    pub(crate) async fn take(&self, step: Step) -> Result<Outcome, CliError> {
         let outcome = self.call(step).await?;
         if outcome.plan.blockers.is_empty() {
             return Ok(outcome);
@@ -51,7 +51,7 @@ impl Client<'_> {
         Err(CliError::Local(format!("the restore cannot continue:\n{}", bullets(outcome.plan.blockers).trim_end())))
     }
 
-    pub async fn call(&self, step: Step) -> Result<Outcome, CliError> {
+    pub(crate) async fn call(&self, step: Step) -> Result<Outcome, CliError> {
         let (connection, mut first_failure) = (self.session.conn()?.for_bulk(), None);
         loop {
             let attempt = tokio::time::timeout(STEP_TIMEOUT, self.attempt(connection.chan(), step)).await;

@@ -86,7 +86,7 @@ impl Report<'_> {
     }
 
     /// Why the restore must not begin, if restored data would meet newer data.
-    pub fn mixed_ages(&self) -> Option<String> {
+    pub(crate) fn mixed_ages(&self) -> Option<String> {
         let (restored, kept) = (self.claims(Data::Restored).next()?, self.claims(Data::Current).next()?);
         Some(format!(
             "claim {} would go back to the backup while claim {} keeps its current data; use a backup that has both, or \
@@ -95,7 +95,7 @@ impl Report<'_> {
         ))
     }
 
-    pub fn describe(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         let namespace = self.namespace;
         let volume = |claim: &NamespaceRestoreClaim| {
             let volume = if claim.volume.is_empty() { "a new volume" } else { &claim.volume };
@@ -121,7 +121,7 @@ impl Report<'_> {
         usize::try_from(self.plan.unchanged_objects).unwrap_or_default()
     }
 
-    pub fn to_json(&self) -> Value {
+    pub(crate) fn to_json(&self) -> Value {
         let claim = |claim: &NamespaceRestoreClaim| {
             let data = claim.data().as_str_name().to_lowercase();
             json!({"name": claim.name, "volume": claim.volume, "node": claim.node, "data": data})
@@ -133,7 +133,7 @@ impl Report<'_> {
             "blockers": self.plan.blockers})
     }
 
-    pub fn consequences(&self, taken: Timestamp) -> String {
+    pub(crate) fn consequences(&self, taken: Timestamp) -> String {
         let outcome = match self.copy_of {
             Some(original) => format!("become a running copy of {original} as of {taken}"),
             None => format!("be put back to {taken}"),
@@ -151,7 +151,7 @@ impl Report<'_> {
     }
 
     /// The last line of a complete restore.
-    pub fn conclude(&self) -> Result<String, CliError> {
+    pub(crate) fn conclude(&self) -> Result<String, CliError> {
         let (namespace, gaps) = (self.namespace, self.gaps());
         if !gaps.is_empty() {
             let gaps = bullets(gaps);

@@ -44,12 +44,12 @@ pub(super) struct Observer {
 }
 
 impl Observer {
-    pub fn reset(&mut self) {
+    pub(crate) fn reset(&mut self) {
         self.ready_since = None;
     }
 
     /// Whether enough Pods exist and have nodes is for the control plane to verify.
-    pub fn observe(
+    pub(crate) fn observe(
         &mut self,
         expected: &[ExpectedObject],
         pods: &[Pod],

@@ -10,7 +10,7 @@ use crate::output;
 use crate::session::Session;
 
 /// Empty for a caller who is not an administrator.
-pub async fn list(session: &Session) -> Result<Vec<UnfinishedNamespaceRestore>, CliError> {
+pub(crate) async fn list(session: &Session) -> Result<Vec<UnfinishedNamespaceRestore>, CliError> {
     let list = |chan| async move { Client::new(chan).list(ListNamespaceRestoresRequest {}).await };
     match session.conn()?.call(list).await {
         Err(status) if status.code() == Code::PermissionDenied => Ok(Vec::new()),
@@ -19,7 +19,7 @@ pub async fn list(session: &Session) -> Result<Vec<UnfinishedNamespaceRestore>, 
 }
 
 /// Returns whether there was anything to cancel.
-pub async fn cancel(session: &Session, force: bool) -> Result<bool, CliError> {
+pub(crate) async fn cancel(session: &Session, force: bool) -> Result<bool, CliError> {
     let restores = list(session).await?;
     if restores.is_empty() {
         return Ok(false);
@@ -49,7 +49,7 @@ fn command(restore: &UnfinishedNamespaceRestore) -> String {
     }
 }
 
-pub fn to_text(restore: &UnfinishedNamespaceRestore) -> String {
+pub(crate) fn to_text(restore: &UnfinishedNamespaceRestore) -> String {
     let state = match (restore.paused, restore.objects_replaced) {
         (true, _) => "is being restored, and its controllers are paused. If that command has ended",
         (false, true) => "was restored except for the Pods that no built-in controller creates. To finish",
@@ -58,7 +58,7 @@ pub fn to_text(restore: &UnfinishedNamespaceRestore) -> String {
     format!("Namespace {} {state}, run `{}` again.\n", restore.namespace, command(restore))
 }
 
-pub fn to_json(restore: &UnfinishedNamespaceRestore) -> Value {
+pub(crate) fn to_json(restore: &UnfinishedNamespaceRestore) -> Value {
     let copy_of = Some(&restore.copy_of).filter(|name| !name.is_empty());
     json!({"name": restore.namespace, "paused": restore.paused, "objectsReplaced": restore.objects_replaced,
         "copyOf": copy_of})

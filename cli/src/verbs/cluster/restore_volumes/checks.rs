@@ -22,7 +22,7 @@ const SPACE_TIMEOUT: Duration = Duration::from_secs(60);
 const BLOCK_BYTES: u64 = 4096;
 
 /// Where a restore would put an archive.
-pub struct Placement {
+pub(crate) struct Placement {
     /// Index into [`Archives::volumes`].
     pub archive: usize,
     pub volume: String,
@@ -45,7 +45,7 @@ pub(super) async fn warn_of_other_cluster(session: &Session, archives: &Archives
 
 /// The dry run of `--volumes-only`, or of a whole restore. The latter is also how a file is verified, so a shortage
 /// is only a warning there.
-pub async fn dry_run(session: &Session, archives: &Archives<'_>, args: &Args) -> Result<(), CliError> {
+pub(crate) async fn dry_run(session: &Session, archives: &Archives<'_>, args: &Args) -> Result<(), CliError> {
     let placements = match placements(session, archives, args).await {
         Ok(placements) => placements,
         Err(error) => {
@@ -94,7 +94,11 @@ async fn placements(session: &Session, archives: &Archives<'_>, args: &Args) -> 
 }
 
 /// Fails if a node lacks the room to stage its volumes. Reads each of their archives once.
-pub async fn check_space(session: &Session, archives: &Archives<'_>, placements: &[Placement]) -> Result<(), CliError> {
+pub(crate) async fn check_space(
+    session: &Session,
+    archives: &Archives<'_>,
+    placements: &[Placement],
+) -> Result<(), CliError> {
     let mut request = CheckSpaceRequest::default();
     for Placement { archive, volume, node } in placements {
         let data = archives.open(*archive)?;

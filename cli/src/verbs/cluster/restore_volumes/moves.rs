@@ -31,7 +31,7 @@ pub(super) async fn located_volumes(session: &Session) -> Result<Vec<PersistentV
 }
 
 /// Names the volumes that are not where the backup had them. Fails if the restore keeps Pods off a volume.
-pub async fn report_moves(session: &Session, saved: &[Volume], args: &Args) -> Result<(), CliError> {
+pub(crate) async fn report_moves(session: &Session, saved: &[Volume], args: &Args) -> Result<(), CliError> {
     let volumes = located_volumes(session).await?;
     if volumes.iter().any(|volume| storage::provisioned_on(volume).is_some()) {
         warn_of_silent_nodes(session).await?;

@@ -43,7 +43,7 @@ pub(super) struct Operation<'a> {
 }
 
 impl Operation<'_> {
-    pub async fn run(&self, goal: Goal) -> Result<(), CliError> {
+    pub(crate) async fn run(&self, goal: Goal) -> Result<(), CliError> {
         let mut status = self.begin(goal).await?;
         let node_timeout = Duration::from_secs(self.args.node_timeout);
         let (mut previous, mut progress_at, mut failing_since) = (RestoreStatus::default(), Instant::now(), None);

@@ -19,7 +19,7 @@ const POLL_PERIOD: Duration = Duration::from_millis(500);
 const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// `claims` are NAMESPACE/NAME.
-pub async fn await_scheduling(session: &Session, claims: &[&str], args: &Args) -> Result<(), CliError> {
+pub(crate) async fn await_scheduling(session: &Session, claims: &[&str], args: &Args) -> Result<(), CliError> {
     let (started, claims) = (Instant::now(), claims.iter().filter_map(|claim| claim.split_once('/')).collect());
     let timeout = if args.ignore_unschedulable { REPLACEMENT_TIMEOUT } else { Duration::from_secs(args.node_timeout) };
     let waiting = loop {

@@ -43,11 +43,11 @@ const NODE_CONFIG: Fields =
     Fields { copied: "version node_name cluster_name advertise_address members roles", keywords: "", messages: "" };
 
 impl Fields {
-    pub fn list(&self, objects: &[Value]) -> Value {
+    pub(crate) fn list(&self, objects: &[Value]) -> Value {
         output::together(objects.iter().map(|object| self.of(object)).collect(), false)
     }
 
-    pub fn of(&self, object: &Value) -> Value {
+    pub(crate) fn of(&self, object: &Value) -> Value {
         self.select("", object).unwrap_or_default()
     }
 

@@ -32,16 +32,16 @@ pub(super) fn file_name(name: &str) -> String {
 }
 
 impl Bundle {
-    pub fn add_json(&mut self, path: &str, value: Value) {
+    pub(crate) fn add_json(&mut self, path: &str, value: Value) {
         self.files.insert(path.to_owned(), output::json_text(&value));
     }
 
-    pub fn add_missing(&mut self, what: &str, why: &str) {
+    pub(crate) fn add_missing(&mut self, what: &str, why: &str) {
         self.text_bytes += why.len();
         self.missing.insert((what.to_owned(), why.to_owned()));
     }
 
-    pub fn add_files(&mut self, directory: &str, files: &[SupportFile]) {
+    pub(crate) fn add_files(&mut self, directory: &str, files: &[SupportFile]) {
         if files.len() > MAX_FILES_PER_MACHINE {
             return self.add_missing(directory, &format!("it sent more than {MAX_FILES_PER_MACHINE} files"));
         }
@@ -57,12 +57,12 @@ impl Bundle {
         }
     }
 
-    pub fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.text_bytes >= MAX_TEXT_BYTES
     }
 
     /// One line for each part that could not be collected. `filter` is applied to the reasons.
-    pub fn missing(&self, filter: fn(&str) -> String) -> String {
+    pub(crate) fn missing(&self, filter: fn(&str) -> String) -> String {
         let lines = self.missing.iter().map(|(what, why)| format!("{what}: {}", filter(why)));
         lines.map(|line| output::escaped(&line).replace('\n', " ") + "\n").collect()
     }

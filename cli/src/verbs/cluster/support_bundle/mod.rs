@@ -43,7 +43,7 @@ const CONCURRENT_NODES: usize = 8;
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// The .tar.gz file to write
     file: PathBuf,
     /// Ask only these nodes, besides the members (repeatable, or comma-separated)
@@ -104,7 +104,7 @@ async fn collect(conn: &Connection, node: &str) -> Result<CollectSupportReply, S
     once(client.collect(CollectSupportRequest { node: node.to_owned() })).await
 }
 
-pub async fn run(global: &Global, args: &Args) -> Result<(), CliError> {
+pub(crate) async fn run(global: &Global, args: &Args) -> Result<(), CliError> {
     if args.file.as_os_str() == "-" {
         return Err(CliError::Usage("a support bundle cannot be written to standard output; name a file".into()));
     }

@@ -36,7 +36,7 @@ const MAX_LAG_ENTRIES: u64 = 1000;
 const IMAGE_REMOVAL_ATTEMPTS: usize = 10;
 
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// The release, one tarball for each architecture. SHA256SUMS or TARBALL.sha256 must be next to it.
     #[arg(required = true, value_name = "TARBALL")]
     tarballs: Vec<PathBuf>,

@@ -69,11 +69,11 @@ impl Machine {
         self.versions().min().flatten()
     }
 
-    pub fn runs(&self, target: Version) -> bool {
+    pub(crate) fn runs(&self, target: Version) -> bool {
         self.versions().all(|version| version == Some(target))
     }
 
-    pub fn check_health(&self) -> Result<(), Obstacle> {
+    pub(crate) fn check_health(&self) -> Result<(), Obstacle> {
         if let Some((daemon, _)) = self.daemons.iter().find(|(_, daemon)| !daemon.reachable) {
             return Err(Obstacle::Down { node: self.name.clone(), daemon });
         }
@@ -114,7 +114,7 @@ pub(super) enum Obstacle {
 
 impl Obstacle {
     /// Whether waiting may remove it.
-    pub fn is_temporary(&self) -> bool {
+    pub(crate) fn is_temporary(&self) -> bool {
         matches!(self, Self::NoLeader | Self::Down { .. } | Self::Lagging(_))
     }
 }

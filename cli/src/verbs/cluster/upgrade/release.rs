@@ -57,7 +57,7 @@ pub(super) struct Release {
 
 impl Release {
     /// Verifies the checksum before it reads the contents. Blocks.
-    pub fn open(path: &Path) -> Result<Self, ReleaseError> {
+    pub(crate) fn open(path: &Path) -> Result<Self, ReleaseError> {
         let metadata = fs::metadata(path)?;
         if !metadata.is_file() || metadata.len() > MAX_TARBALL_BYTES {
             return Err(ReleaseError::Size);
@@ -69,12 +69,12 @@ impl Release {
         Ok(Self { version, architecture, sha256, file })
     }
 
-    pub fn image_name(&self) -> String {
+    pub(crate) fn image_name(&self) -> String {
         format!("trellis.invalid/upgrade:{}-{}", self.version, &self.sha256[..12])
     }
 
     /// An archive in Docker's format, in an unnamed file. Blocks.
-    pub fn image(&self) -> io::Result<File> {
+    pub(crate) fn image(&self) -> io::Result<File> {
         let mut layer = Builder::new(temporary_file()?);
         append_file(&mut layer, "release.tar.gz", &self.file)?;
         append_text(&mut layer, &SCRIPT_PATH[1..], SCRIPT)?;

@@ -13,7 +13,7 @@ pub(super) struct KeyPair {
 }
 
 impl KeyPair {
-    pub fn read(chain_path: &Path, key_path: &Path) -> Result<Self, CliError> {
+    pub(crate) fn read(chain_path: &Path, key_path: &Path) -> Result<Self, CliError> {
         let chain = read_pem(chain_path)?;
         let key = read_pem(key_path)?;
         key_pair::check(chain.as_bytes(), key.as_bytes()).map_err(|flaw| {

@@ -18,7 +18,7 @@ use crate::global::Global;
 
 /// Arguments of `cluster context`.
 #[derive(clap::Args, Debug, Clone)]
-pub struct Args {
+pub(crate) struct Args {
     #[command(flatten)]
     place: Place,
     /// Directory of the node configuration
@@ -28,7 +28,7 @@ pub struct Args {
 
 impl Place {
     /// Puts a context there and makes it the current one. Answers its name and file.
-    pub fn keep(
+    pub(crate) fn keep(
         &self,
         global: &Global,
         config: &NodeConfig,
@@ -83,13 +83,13 @@ fn endpoints(config: &NodeConfig) -> Vec<String> {
 }
 
 /// A connection to the API with this member's certificate.
-pub fn connect(config: &NodeConfig, credentials: &Arc<Credentials>) -> Result<Connection, CliError> {
+pub(crate) fn connect(config: &NodeConfig, credentials: &Arc<Credentials>) -> Result<Connection, CliError> {
     let tls = ClientTls::to_member(credentials).map_err(CliError::local)?;
     Ok(Connection::new(endpoints(config), tls))
 }
 
 /// Has a new certificate signed, and makes a context of it.
-pub async fn run(global: &Global, args: &Args) -> Result<(), CliError> {
+pub(crate) async fn run(global: &Global, args: &Args) -> Result<(), CliError> {
     let (config, credentials) = member(&args.config_dir)?;
     let asked = pki::request(&Identity::admin()).map_err(CliError::local)?;
     let connection = connect(&config, &credentials)?;
@@ -110,7 +110,7 @@ pub async fn run(global: &Global, args: &Args) -> Result<(), CliError> {
 }
 
 /// What this machine is, and its certificate as a member.
-pub fn member(config_dir: &Path) -> Result<(NodeConfig, Arc<Credentials>), CliError> {
+pub(crate) fn member(config_dir: &Path) -> Result<(NodeConfig, Arc<Credentials>), CliError> {
     let config = NodeConfig::load(config_dir).map_err(|e| match e.is_missing() {
         true => CliError::Local(format!("{e}: run this on a member of the control plane")),
         false => CliError::local(e),

@@ -23,7 +23,7 @@ use crate::verbs::cluster::ipv6::warn_about_exposure;
 
 /// Arguments of `cluster init`.
 #[derive(clap::Args, Debug, Clone)]
-pub struct Args {
+pub(crate) struct Args {
     /// Name of the cluster
     #[arg(long, default_value = "trellis")]
     name: String,
@@ -52,7 +52,7 @@ pub struct Args {
 
 #[cfg(test)]
 impl Args {
-    pub fn set_name(&mut self, name: &str) {
+    pub(crate) fn set_name(&mut self, name: &str) {
         name.clone_into(&mut self.name);
     }
 }
@@ -62,7 +62,7 @@ const LIFETIME_SECONDS: std::ops::RangeInclusive<u64> = 10..=10 * 365 * 86_400;
 const MAX_NODE_PREFIX: u8 = 30;
 
 /// Makes the cluster, once.
-pub fn run(global: &Global, args: &Args) -> Result<(), CliError> {
+pub(crate) fn run(global: &Global, args: &Args) -> Result<(), CliError> {
     let m = &args.machine;
     let node = m.node_name()?;
     if let Some(c) = m.existing()? {

@@ -30,7 +30,7 @@ const CLOCK_OFF: Duration = Duration::from_secs(1_800);
 
 /// Arguments of `cluster join`.
 #[derive(clap::Args, Debug, Clone)]
-pub struct Args {
+pub(crate) struct Args {
     /// Join token from `trellis cluster token create`
     #[arg(long, env = "TRELLIS_JOIN_TOKEN", hide_env_values = true)]
     token: String,
@@ -59,7 +59,7 @@ pub(super) struct Pending {
 }
 
 /// Joins, once.
-pub async fn run(args: &Args) -> Result<(), CliError> {
+pub(crate) async fn run(args: &Args) -> Result<(), CliError> {
     let m = &args.machine;
     let node = m.node_name()?;
     if let Some(c) = m.existing()? {
@@ -120,7 +120,7 @@ pub async fn run(args: &Args) -> Result<(), CliError> {
 
 /// The certificates were signed a moment ago: what this machine's clock says else is its error. It is told here,
 /// where somebody looks, rather than later by daemons that find others' certificates not valid yet.
-pub fn clock_agrees(reply: &JoinReply, now: SystemTime) -> Result<(), CliError> {
+pub(crate) fn clock_agrees(reply: &JoinReply, now: SystemTime) -> Result<(), CliError> {
     let signed = pki::signed_at(&reply.netd_certificate).map_err(CliError::local)?;
     let (off, which) = match now.duration_since(signed) {
         Ok(ahead) => (ahead, "ahead of"),
@@ -137,7 +137,7 @@ pub fn clock_agrees(reply: &JoinReply, now: SystemTime) -> Result<(), CliError> 
 }
 
 /// The CA's hash in a token `trellis.v1.<id>.<secret>.<hash>`.
-pub fn ca_hash(token: &str) -> Result<&str, CliError> {
+pub(crate) fn ca_hash(token: &str) -> Result<&str, CliError> {
     let parts: Vec<&str> = token.trim().split('.').collect();
     match parts.as_slice() {
         ["trellis", "v1", id, secret, hash]
@@ -160,7 +160,7 @@ pub fn ca_hash(token: &str) -> Result<&str, CliError> {
 
 /// `10.0.0.1`, `10.0.0.1:6443`, `[fd00::1]:6443`, `https://…` and `unix:///…` as the client takes
 /// them.
-pub fn endpoint(server: &str) -> String {
+pub(crate) fn endpoint(server: &str) -> String {
     if server.starts_with("unix://") || server.starts_with("https://") {
         return server.to_owned();
     }

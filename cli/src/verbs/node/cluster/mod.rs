@@ -26,7 +26,7 @@ use crate::verbs::cluster::{Machine, Place, prompt, upgrade};
 const CONTROL_PLANE_LABEL: &str = "node-role.kubernetes.io/control-plane";
 
 /// An address for documents (TEST-NET-1): the default route leads there.
-pub const TEST_NET: &str = "192.0.2.1:9";
+pub(crate) const TEST_NET: &str = "192.0.2.1:9";
 
 impl Machine {
     fn node_name(&self) -> Result<String, CliError> {

@@ -9,7 +9,7 @@ use trellis_model::dual_stack::Ranges;
 use crate::error::CliError;
 
 #[derive(Clone, Copy, Debug)]
-pub struct Cidrs {
+pub(crate) struct Cidrs {
     pub ipv4: Ipv4Network,
     ipv6: Option<Ipv6Network>,
 }
@@ -39,7 +39,7 @@ impl FromStr for Cidrs {
 }
 
 /// The cluster's IPv6 ranges; `None` if neither flag has one.
-pub fn ipv6(pods: Cidrs, services: Cidrs) -> Result<Option<Ranges>, CliError> {
+pub(crate) fn ipv6(pods: Cidrs, services: Cidrs) -> Result<Option<Ranges>, CliError> {
     let missing = |flag: &str| CliError::Usage(format!("for dual stack, {flag} needs an IPv6 range too"));
     match (pods.ipv6, services.ipv6) {
         (None, None) => Ok(None),
@@ -52,7 +52,7 @@ pub fn ipv6(pods: Cidrs, services: Cidrs) -> Result<Option<Ranges>, CliError> {
 }
 
 /// Refuses ranges that overlap a network to which this machine is attached.
-pub fn check_ipv6_subnets(ranges: Ranges) -> Result<(), CliError> {
+pub(crate) fn check_ipv6_subnets(ranges: Ranges) -> Result<(), CliError> {
     check_against(ranges, &std::fs::read_to_string("/proc/self/net/if_inet6").unwrap_or_default())
 }
 

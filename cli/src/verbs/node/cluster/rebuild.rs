@@ -34,7 +34,7 @@ const STATUS_WITHIN: Duration = Duration::from_secs(4);
 const POLL: Duration = Duration::from_millis(100);
 
 /// Asks one member, once.
-pub async fn status_of(api_address: &str, credentials: &Arc<Credentials>) -> Result<StatusReply, Status> {
+pub(crate) async fn status_of(api_address: &str, credentials: &Arc<Credentials>) -> Result<StatusReply, Status> {
     let tls = ClientTls::to_member(credentials).map_err(|e| Status::internal(e.to_string()))?;
     let mut client = Connection::new(vec![format!("https://{api_address}")], tls).cluster();
     let reply = tokio::time::timeout(stretched(STATUS_WITHIN), client.status(StatusRequest {})).await;
@@ -48,7 +48,7 @@ async fn held_level(api_address: &str, credentials: &Arc<Credentials>) -> Option
 }
 
 /// Refuses to start a second rebuild.
-pub fn check_idle(config_dir: &Path) -> Result<(), CliError> {
+pub(crate) fn check_idle(config_dir: &Path) -> Result<(), CliError> {
     if config_dir.join(ACCEPTED_FILE).exists() {
         return Err(CliError::Local(
             "a recovery or restore is already in progress here; see the log of trellis-control-plane".into(),
@@ -58,13 +58,13 @@ pub fn check_idle(config_dir: &Path) -> Result<(), CliError> {
 }
 
 /// The hash by which the cluster knows a private key.
-pub fn key_hash(key_pem: &str) -> Result<String, CliError> {
+pub(crate) fn key_hash(key_pem: &str) -> Result<String, CliError> {
     // The subject does not matter.
     pki::request_with(&Identity::admin(), key_pem).and_then(|csr| pki::request_key(&csr)).map_err(CliError::local)
 }
 
 /// A new request, with this machine's keys.
-pub fn request(config_dir: &Path, source: Source) -> Result<RequestFile, CliError> {
+pub(crate) fn request(config_dir: &Path, source: Source) -> Result<RequestFile, CliError> {
     let mut machine_keys = Vec::new();
     for path in ["pki/agent.key", "pki/netd.key"].map(|name| config_dir.join(name)) {
         if path.exists() {
@@ -76,13 +76,13 @@ pub fn request(config_dir: &Path, source: Source) -> Result<RequestFile, CliErro
 }
 
 /// Leaves a request for the control plane, and returns its ID.
-pub fn submit(config_dir: &Path, file: &RequestFile) -> Result<String, CliError> {
+pub(crate) fn submit(config_dir: &Path, file: &RequestFile) -> Result<String, CliError> {
     file::write_public(&config_dir.join(REQUEST_FILE), file).map_err(CliError::local)?;
     Ok(file.request.id.clone())
 }
 
 /// Takes a request back. Returns `false` if the control plane has accepted it already.
-pub fn withdraw(config_dir: &Path) -> bool {
+pub(crate) fn withdraw(config_dir: &Path) -> bool {
     let withdrawn = fs::remove_file(config_dir.join(REQUEST_FILE)).is_ok();
     if withdrawn {
         drop(fs::remove_file(config_dir.join(SNAPSHOT_FILE)));
@@ -106,7 +106,7 @@ fn withdraw_when_terminated(config_dir: &Path) {
 }
 
 /// Waits for the report. A request that is not accepted in time is withdrawn, so that it cannot take effect later.
-pub async fn wait_for_report(config_dir: &Path, id: &str) -> Result<Rebuilt, CliError> {
+pub(crate) async fn wait_for_report(config_dir: &Path, id: &str) -> Result<Rebuilt, CliError> {
     let started = Instant::now();
     let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
     withdraw_when_terminated(config_dir);
@@ -137,7 +137,7 @@ pub async fn wait_for_report(config_dir: &Path, id: &str) -> Result<Rebuilt, Cli
 }
 
 /// Waits until the rebuilt member leads, and prints what was `done` and what to do next.
-pub async fn finish(
+pub(crate) async fn finish(
     config: &NodeConfig,
     credentials: &Arc<Credentials>,
     rebuilt: &Rebuilt,

@@ -13,7 +13,7 @@ use crate::machine::services;
 
 /// Arguments of `cluster recover`.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// Do not ask for confirmation
     #[arg(short, long)]
     yes: bool,
@@ -29,7 +29,7 @@ pub struct Args {
 }
 
 /// Recovers from this machine's data.
-pub async fn run(args: &Args) -> Result<(), CliError> {
+pub(crate) async fn run(args: &Args) -> Result<(), CliError> {
     let dir = &args.config_dir;
     let (config, credentials) = context::member(dir)?;
     rebuild::check_idle(dir)?;

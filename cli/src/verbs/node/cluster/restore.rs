@@ -23,7 +23,7 @@ use crate::verbs::cluster::left_out;
 use crate::verbs::cluster::restore::{Args, Backup, Restored};
 
 /// Returns `None` if the user has to start the daemons.
-pub async fn run(global: &Global, args: &Args, backup: &mut Backup) -> Result<Option<Restored>, CliError> {
+pub(crate) async fn run(global: &Global, args: &Args, backup: &mut Backup) -> Result<Option<Restored>, CliError> {
     let dir = &args.machine.config_dir;
     let is_member = args.machine.existing()?.is_some();
     let mut staging = Staging::new(dir);

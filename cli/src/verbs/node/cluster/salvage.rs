@@ -11,7 +11,7 @@ use crate::error::CliError;
 const MAX_SHOWN_WRITES: usize = 40;
 
 /// Prints the account that the control plane left with the damaged files.
-pub fn report(rebuilt: &Rebuilt) -> Result<(), CliError> {
+pub(crate) fn report(rebuilt: &Rebuilt) -> Result<(), CliError> {
     let path = Path::new(rebuilt.previous_data.as_deref().unwrap_or_default()).join(LOSS_FILE);
     match file::read::<Loss>(&path, VERSION).map_err(CliError::local)? {
         Some(loss) => describe(&loss, &path).iter().for_each(|line| eprintln!("{line}")),

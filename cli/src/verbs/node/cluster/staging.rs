@@ -13,7 +13,7 @@ use crate::error::{CliError, about};
 use crate::machine::durable;
 
 /// Removes its files when it is dropped, unless they were handed over.
-pub struct Staging {
+pub(crate) struct Staging {
     dir: PathBuf,
     files: Vec<PathBuf>,
 }
@@ -24,7 +24,7 @@ impl Staging {
     }
 
     /// Adds a file that is about to be written.
-    pub fn track(&mut self, name: &str) {
+    pub(crate) fn track(&mut self, name: &str) {
         self.files.push(self.dir.join(name));
     }
 
@@ -35,7 +35,7 @@ impl Staging {
     }
 
     /// Writes the snapshot. It has no name while `fill` runs, so not even a kill leaves a part of it.
-    pub fn write_snapshot(&mut self, fill: impl FnOnce(&File) -> Result<(), CliError>) -> Result<(), CliError> {
+    pub(crate) fn write_snapshot(&mut self, fill: impl FnOnce(&File) -> Result<(), CliError>) -> Result<(), CliError> {
         let path = self.dir.join(SNAPSHOT_FILE);
         let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
         let named = if let Ok(file) = rustix::fs::open(&self.dir, flags, Mode::RUSR | Mode::WUSR) {
@@ -55,7 +55,7 @@ impl Staging {
     }
 
     /// The files now belong to the control plane, which removes the snapshot whatever the outcome.
-    pub fn hand_over(mut self) {
+    pub(crate) fn hand_over(mut self) {
         self.files.clear();
     }
 }

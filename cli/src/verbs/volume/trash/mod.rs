@@ -26,7 +26,7 @@ const UNDELETE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 const HINT_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(clap::Args, Debug)]
-pub struct ListArgs {
+pub(crate) struct ListArgs {
     /// Only the entries of this claim
     claim: Option<String>,
     /// List the entries of all namespaces
@@ -38,7 +38,7 @@ pub struct ListArgs {
 }
 
 #[derive(clap::Args, Debug)]
-pub struct UndeleteArgs {
+pub(crate) struct UndeleteArgs {
     /// An entry's ID, or a claim's name for its newest entry; several are brought back together
     #[arg(required = true, value_name = "ID|CLAIM")]
     names: Vec<String>,
@@ -51,7 +51,7 @@ pub struct UndeleteArgs {
 }
 
 #[derive(clap::Args, Debug)]
-pub struct PurgeArgs {
+pub(crate) struct PurgeArgs {
     /// An entry's ID, or a claim's name for all of its entries
     #[arg(required_unless_present = "all", value_name = "ID|CLAIM")]
     names: Vec<String>,
@@ -173,7 +173,7 @@ pub(super) async fn purge(session: &Session, args: &PurgeArgs) -> Result<(), Cli
 
 /// Tells how to bring back what a command has replaced in `claims`, which are `NAMESPACE/NAME`. The command has
 /// succeeded, so a failure here is not an error.
-pub async fn print_undo(session: &Session, claims: &[String], started: Instant) {
+pub(crate) async fn print_undo(session: &Session, claims: &[String], started: Instant) {
     let namespaces: BTreeSet<&str> = claims.iter().filter_map(|claim| Some(claim.split_once('/')?.0)).collect();
     let Some(first) = namespaces.first() else { return };
     let scope = if namespaces.len() == 1 { *first } else { "" };

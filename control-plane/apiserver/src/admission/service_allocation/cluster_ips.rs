@@ -36,7 +36,7 @@ pub(super) struct ServiceName<'a> {
 
 impl ServiceName<'_> {
     /// Whether it is the Service of the API or of DNS.
-    pub fn is_well_known(self) -> bool {
+    pub(crate) fn is_well_known(self) -> bool {
         WELL_KNOWN.iter().any(|(known, _)| *known == self)
     }
 }

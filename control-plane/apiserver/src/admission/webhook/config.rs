@@ -93,7 +93,7 @@ impl Webhook {
     }
 
     /// Logs a failure that no client hears of, at most once per interval.
-    pub fn log_ignored(&self, failure: &Failure) {
+    pub(crate) fn log_ignored(&self, failure: &Failure) {
         let now = now_millis();
         if now.abs_diff(self.logged_at_millis.load(Ordering::Relaxed)) >= LOG_INTERVAL_MILLIS {
             self.logged_at_millis.store(now, Ordering::Relaxed);

@@ -28,7 +28,7 @@ impl Webhooks {
         Self { mutating: read(mutating), validating: read(validating) }
     }
 
-    pub fn may_match(&self, request: &Attributes<'_>) -> bool {
+    pub(crate) fn may_match(&self, request: &Attributes<'_>) -> bool {
         self.mutating.iter().chain(&self.validating).any(|webhook| webhook.matcher.may_match(request))
     }
 

@@ -46,7 +46,7 @@ impl Body {
         Ok(Self { value, duplicates, duplicate_keys: Vec::new() })
     }
 
-    pub fn json_or_yaml(text: &[u8]) -> Result<Self, ApiError> {
+    pub(crate) fn json_or_yaml(text: &[u8]) -> Result<Self, ApiError> {
         match Self::json(text) {
             Err(ApiError::BadRequest(_)) => Self::yaml(text),
             other => other,

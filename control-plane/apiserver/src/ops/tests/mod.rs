@@ -79,7 +79,7 @@ impl Bed {
         self.create_as(&admin(), kind, object).await
     }
 
-    pub async fn create_as(&self, caller: &Caller, kind: Resource, object: &Value) -> Result<Value, ApiError> {
+    pub(crate) async fn create_as(&self, caller: &Caller, kind: Resource, object: &Value) -> Result<Value, ApiError> {
         let target = Target::new(kind, "", "");
         let json = object.to_string();
         let options = WriteOptions::default();

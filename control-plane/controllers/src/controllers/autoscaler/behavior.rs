@@ -12,7 +12,7 @@ const DEFAULT_SCALE_DOWN_WINDOW_SECONDS: i32 = 300;
 const RETENTION: Duration = Duration::from_secs(3600);
 
 /// The deviations from the target, as fractions of it, that cause no scaling.
-pub fn tolerances(rules: &[HPAScalingRules; 2]) -> [f64; 2] {
+pub(crate) fn tolerances(rules: &[HPAScalingRules; 2]) -> [f64; 2] {
     rules.each_ref().map(|rules| {
         let tolerance = rules.tolerance.as_ref().and_then(|tolerance| Quantity::parse(&tolerance.0).ok());
         tolerance.map_or(DEFAULT_TOLERANCE, |tolerance| tolerance.nano() as f64 / 1e9)
@@ -57,7 +57,7 @@ impl History {
     }
 
     /// Records a recommendation, and moves towards it as far as all recommendations in the window agree.
-    pub fn stabilize(
+    pub(crate) fn stabilize(
         &mut self,
         recommended: i32,
         current: i32,

@@ -41,7 +41,7 @@ const SCALED_TO_ZERO: &str = "ScaledToZero";
 
 /// Scales workloads by the CPU and memory usage of their Pods, and by the metrics of adapters.
 #[derive(Debug, Default)]
-pub struct AutoscalerController {
+pub(crate) struct AutoscalerController {
     samples: Option<Arc<Samples>>,
     states: HashMap<ObjectKey, State>,
 }

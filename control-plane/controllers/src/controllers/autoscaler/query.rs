@@ -14,7 +14,7 @@ use crate::reconcile::{Cache, Item};
 /// The API group of Pods and Object metrics.
 pub const CUSTOM_METRICS: &str = "custom.metrics.k8s.io";
 /// The API group of External metrics.
-pub const EXTERNAL_METRICS: &str = "external.metrics.k8s.io";
+pub(crate) const EXTERNAL_METRICS: &str = "external.metrics.k8s.io";
 
 /// One GET request. Autoscalers with the same query share its answer.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]

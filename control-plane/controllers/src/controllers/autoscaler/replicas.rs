@@ -19,7 +19,7 @@ const CPU_INITIALIZATION: Duration = Duration::from_secs(300);
 /// A Pod whose readiness last changed this soon after its start has never been Ready.
 const INITIAL_READINESS_SECONDS: i64 = 30;
 /// Keeps a rounding error from adding a replica or crossing the tolerance.
-pub const EPSILON: f64 = 1e-9;
+pub(crate) const EPSILON: f64 = 1e-9;
 
 #[derive(Debug)]
 pub struct Input<'a> {
@@ -42,7 +42,7 @@ pub struct Group {
 }
 
 /// Returns the replicas, and the metric's value for the status.
-pub fn recommend(metric: ResourceMetric<'_>, input: &Input<'_>) -> Result<(i32, MetricStatus), String> {
+pub(crate) fn recommend(metric: ResourceMetric<'_>, input: &Input<'_>) -> Result<(i32, MetricStatus), String> {
     if !matches!(metric.resource, "cpu" | "memory") {
         return Err("only cpu and memory are measured".to_owned());
     }

@@ -63,7 +63,7 @@ impl PodUsage {
 
 /// The controller's input. `None` before the first round of a term, and while there are no autoscalers.
 #[derive(Debug)]
-pub struct LatestSamples(pub Option<Arc<Samples>>);
+pub(crate) struct LatestSamples(pub Option<Arc<Samples>>);
 
 /// Asks the agents of these nodes.
 pub type Fetch = Arc<dyn Fn(Vec<String>) -> BoxFuture<'static, Vec<NodeSample>> + Send + Sync>;

@@ -88,7 +88,7 @@ impl Target {
     }
 
     /// The name of another autoscaler with this target.
-    pub fn other_autoscaler(&self, this: &Item<HorizontalPodAutoscaler>, cache: &Cache) -> Option<String> {
+    pub(crate) fn other_autoscaler(&self, this: &Item<HorizontalPodAutoscaler>, cache: &Cache) -> Option<String> {
         let mut all = cache.in_namespace::<HorizontalPodAutoscaler>(&self.key.namespace);
         let other =
             all.find(|other| other.name() != this.name() && key_of(other, cache).is_ok_and(|key| key == self.key));

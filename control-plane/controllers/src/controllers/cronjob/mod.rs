@@ -32,7 +32,7 @@ const BURST: usize = 100;
 
 /// Creates Jobs on schedule and deletes old ones.
 #[derive(Debug, Default)]
-pub struct CronJobController {
+pub(crate) struct CronJobController {
     /// Why a CronJob's run has not started, so that each reason is recorded once.
     reported: HashMap<ObjectKey, EventRecord>,
     /// Replaces a last run that lies in the future. It is not stored, because the wrong clock may be this leader's.

@@ -17,7 +17,7 @@ use crate::reconcile::{
 
 /// Keeps one Pod of each DaemonSet on every eligible node.
 #[derive(Debug, Default)]
-pub struct DaemonSetController {
+pub(crate) struct DaemonSetController {
     failures: Failures,
     settled: Settled<DaemonSet>,
 }

@@ -13,7 +13,7 @@ const ORPHANS: Index<ReplicaSet> =
 
 /// Rolls Deployments out. Its plans are atomic: maxSurge and maxUnavailable would not hold for part of a step.
 #[derive(Debug, Default)]
-pub struct DeploymentController {
+pub(crate) struct DeploymentController {
     /// Each collision leads to a new ReplicaSet, without end if admission makes them miss the selector.
     collisions: Backoff,
 }

@@ -27,10 +27,10 @@ pub(crate) mod tests;
 
 use std::sync::Arc;
 
-pub use controller::DeploymentController;
+pub(crate) use controller::DeploymentController;
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentSpec, ReplicaSet, ReplicaSetSpec};
 use k8s_openapi::api::core::v1::PodTemplateSpec;
-pub use numbers::{max_surge, max_unavailable};
+pub(crate) use numbers::{max_surge, max_unavailable};
 use trellis_model::Typed as _;
 use trellis_model::selector::LabelSelector;
 use trellis_model::{AnyObject, Resource};

@@ -31,12 +31,12 @@ fn both(spec: &DeploymentSpec) -> (i32, i32) {
 }
 
 /// Pods that may exist beyond spec.replicas during an update.
-pub fn max_surge(spec: &DeploymentSpec) -> i32 {
+pub(crate) fn max_surge(spec: &DeploymentSpec) -> i32 {
     both(spec).0
 }
 
 /// Pods of spec.replicas that may be unavailable.
-pub fn max_unavailable(spec: &DeploymentSpec) -> i32 {
+pub(crate) fn max_unavailable(spec: &DeploymentSpec) -> i32 {
     let replicas = spec.replicas.unwrap_or(1);
     if replicas == 0 { 0 } else { both(spec).1.min(replicas) }
 }

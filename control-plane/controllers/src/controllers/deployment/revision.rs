@@ -15,17 +15,17 @@ use super::{Rollout, Working, max_surge, status};
 use crate::reconcile::{Item, controller_ref};
 
 /// Label that tells the ReplicaSets of one Deployment apart.
-pub const HASH_LABEL: &str = "pod-template-hash";
+pub(crate) const HASH_LABEL: &str = "pod-template-hash";
 /// The revision's number.
-pub const REVISION: &str = "deployment.kubernetes.io/revision";
+pub(crate) const REVISION: &str = "deployment.kubernetes.io/revision";
 /// Earlier numbers of a ReplicaSet that was rolled back to.
-pub const REVISION_HISTORY: &str = "deployment.kubernetes.io/revision-history";
+pub(crate) const REVISION_HISTORY: &str = "deployment.kubernetes.io/revision-history";
 /// spec.replicas of the Deployment when the ReplicaSet was last scaled.
-pub const DESIRED: &str = "deployment.kubernetes.io/desired-replicas";
+pub(crate) const DESIRED: &str = "deployment.kubernetes.io/desired-replicas";
 /// That plus maxSurge.
 pub const MAX: &str = "deployment.kubernetes.io/max-replicas";
 /// On a ReplicaSet whose template admission changed: the hash of the result, which shows a later edit.
-pub const ADMITTED: &str = "trellis.dev/admitted-template-hash";
+pub(crate) const ADMITTED: &str = "trellis.dev/admitted-template-hash";
 /// Annotations of a Deployment that its ReplicaSets do not get.
 const NOT_COPIED: [&str; 7] =
     [LAST_APPLIED, REVISION, REVISION_HISTORY, DESIRED, MAX, ADMITTED, "deprecated.deployment.rollback.to"];
@@ -33,13 +33,13 @@ const NOT_COPIED: [&str; 7] =
 const HISTORY_BYTES: usize = 2_000;
 
 /// Whether a ReplicaSet is of this template: equal but for the hash label.
-pub fn same_template(spec: &ReplicaSetSpec, template: &PodTemplateSpec) -> bool {
+pub(crate) fn same_template(spec: &ReplicaSetSpec, template: &PodTemplateSpec) -> bool {
     spec.template.as_ref().is_some_and(|t| without_hash(t) == without_hash(template))
 }
 
 /// The same for one that was written otherwise and says no more: nothing is to be rolled out for `cpu: 1` in place of
 /// `1000m`.
-pub fn alike_template(spec: &ReplicaSetSpec, template: &PodTemplateSpec) -> bool {
+pub(crate) fn alike_template(spec: &ReplicaSetSpec, template: &PodTemplateSpec) -> bool {
     spec.template.as_ref().is_some_and(|t| semantically_equal(&without_hash(t), &without_hash(template)))
 }
 

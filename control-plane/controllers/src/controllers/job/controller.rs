@@ -23,7 +23,7 @@ const MAX_RETRY: Duration = Duration::from_secs(15);
 
 /// Runs Jobs to completion, and deletes them after their TTL.
 #[derive(Debug, Default)]
-pub struct JobController {
+pub(crate) struct JobController {
     throttles: HashMap<ObjectKey, Throttle>,
     settled: Settled<Job>,
 }

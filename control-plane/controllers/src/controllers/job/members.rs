@@ -42,7 +42,7 @@ pub fn state(pod: &Item<PodSummary>) -> State {
 }
 
 /// Whether the Pod has yet to be counted.
-pub fn is_tracked(pod: &Item<PodSummary>) -> bool {
+pub(crate) fn is_tracked(pod: &Item<PodSummary>) -> bool {
     pod.object.metadata.finalizers.iter().flatten().any(|finalizer| finalizer == TRACKING_FINALIZER)
 }
 
@@ -53,7 +53,7 @@ pub fn release(pod: &Item<PodSummary>) -> Write {
 }
 
 /// A copy without the tracking finalizer.
-pub fn untracked(pod: &Item<PodSummary>) -> Item<PodSummary> {
+pub(crate) fn untracked(pod: &Item<PodSummary>) -> Item<PodSummary> {
     let mut object = pod.object.decode();
     let finalizers = &mut object.metadata.finalizers;
     finalizers.iter_mut().for_each(|all| all.retain(|finalizer| finalizer != TRACKING_FINALIZER));
@@ -92,7 +92,7 @@ impl Failures {
         Self { counted, ignored }
     }
 
-    pub fn plus_one(self, ignored: bool) -> Self {
+    pub(crate) fn plus_one(self, ignored: bool) -> Self {
         Self {
             counted: self.counted.saturating_add((!ignored).into()),
             ignored: self.ignored.saturating_add(ignored.into()),
@@ -109,7 +109,7 @@ fn finish_time(pod: &PodSummary) -> Option<&Time> {
 }
 
 /// What is left of the delay after `pod`, the last of so many failures. A deleted Pod is replaced at once.
-pub fn backoff_after(pod: &Item<PodSummary>, failures: usize, now: &Now) -> Duration {
+pub(crate) fn backoff_after(pod: &Item<PodSummary>, failures: usize, now: &Now) -> Duration {
     let delay = (FIRST_BACKOFF * (1_u32 << (failures.clamp(1, 10) - 1))).min(MAX_BACKOFF);
     let finished = finish_time(&pod.object).filter(|_| !pod.deleting());
     finished.map_or(Duration::ZERO, |at| delay.saturating_sub(now.since(at)))
@@ -117,7 +117,7 @@ pub fn backoff_after(pod: &Item<PodSummary>, failures: usize, now: &Now) -> Dura
 
 /// What is left of the delay for the failures since the last success. It follows from the Pods that still exist, so
 /// it survives a change of leader.
-pub fn remaining_backoff(all: &[Arc<Item<PodSummary>>], now: &Now) -> Duration {
+pub(crate) fn remaining_backoff(all: &[Arc<Item<PodSummary>>], now: &Now) -> Duration {
     let in_state = |wanted: State| all.iter().filter(move |pod| state(pod) == wanted && !pod.deleting());
     let last_success = in_state(State::Succeeded).filter_map(|pod| finish_time(&pod.object)).max();
     let failed: Vec<_> = in_state(State::Failed).filter(|pod| finish_time(&pod.object) > last_success).collect();
@@ -126,14 +126,14 @@ pub fn remaining_backoff(all: &[Arc<Item<PodSummary>>], now: &Now) -> Duration {
 }
 
 /// The counted Pods that their node did not admit, except for the latest. They have no logs to keep.
-pub fn old_refusals(all: &[Arc<Item<PodSummary>>]) -> impl Iterator<Item = &Arc<Item<PodSummary>>> {
+pub(crate) fn old_refusals(all: &[Arc<Item<PodSummary>>]) -> impl Iterator<Item = &Arc<Item<PodSummary>>> {
     let mut refused: Vec<_> =
         all.iter().filter(|pod| pod.object.refused && !is_tracked(pod) && !pod.deleting()).collect();
     refused.sort_by_key(|pod| Reverse((finish_time(&pod.object).cloned(), pod.revision)));
     refused.into_iter().skip(REFUSED_PODS_KEPT)
 }
 
-pub fn new_pod(job: &Item<Job>, spec: &JobSpec, index: Option<i32>, failures: Failures, random: u64) -> Pod {
+pub(crate) fn new_pod(job: &Item<Job>, spec: &JobSpec, index: Option<i32>, failures: Failures, random: u64) -> Pod {
     let template = spec.template.clone();
     let ObjectMeta { labels, annotations, finalizers, .. } = template.metadata.unwrap_or_default();
     let suffix = index.map_or_else(|| "-".to_owned(), |index| format!("-{index}-"));

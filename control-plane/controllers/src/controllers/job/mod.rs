@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use controller::JobController;
+pub(crate) use controller::JobController;
 use k8s_openapi::api::batch::v1::{Job, JobCondition, JobSpec, JobStatus};
 use k8s_openapi::api::core::v1::PodTemplate;
 use trellis_model::batch::{self, BUILT_IN_CONTROLLER, Indexes};

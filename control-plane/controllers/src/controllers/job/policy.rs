@@ -74,11 +74,11 @@ impl Verdict {
         Self { succeeded, reason: reason.to_owned(), message: message.to_owned() }
     }
 
-    pub fn interim_condition(&self) -> &'static str {
+    pub(crate) fn interim_condition(&self) -> &'static str {
         if self.succeeded { SUCCESS_CRITERIA_MET } else { FAILURE_TARGET }
     }
 
-    pub fn event_reason(&self) -> &'static str {
+    pub(crate) fn event_reason(&self) -> &'static str {
         let known = [POD_FAILURE_POLICY, BACKOFF_LIMIT_EXCEEDED, DEADLINE_EXCEEDED, MAX_FAILED_INDEXES, FAILED_INDEXES];
         known.into_iter().find(|reason| *reason == self.reason).unwrap_or("Failed")
     }

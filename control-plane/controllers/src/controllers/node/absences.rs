@@ -72,7 +72,7 @@ impl Absences {
         }
     }
 
-    pub fn set_health(&mut self, node: &str, health: NodeHealth, now: Instant) {
+    pub(crate) fn set_health(&mut self, node: &str, health: NodeHealth, now: Instant) {
         let Some(clocks) = self.clocks.get_mut(node).filter(|clocks| clocks.other.is_none()) else { return };
         if matches!(health, NodeHealth::Silent | NodeHealth::Dead) {
             clocks.unheard.get_or_insert(now);
@@ -81,12 +81,12 @@ impl Absences {
         }
     }
 
-    pub fn is_unheard_after_disk_failure(&self, node: &str) -> bool {
+    pub(crate) fn is_unheard_after_disk_failure(&self, node: &str) -> bool {
         self.clocks.get(node).is_some_and(|clocks| clocks.unheard.is_some())
     }
 
     /// The node was tainted as lost when this leader first saw it.
-    pub fn inherit(&mut self, node: &str) {
+    pub(crate) fn inherit(&mut self, node: &str) {
         if let Some(clocks) = self.clocks.get_mut(node) {
             clocks.is_inherited = clocks.other.is_some();
         }
@@ -98,7 +98,7 @@ impl Absences {
     }
 
     /// The start of the tolerations on a lost node. A failed disk has its own clock, because Pods may outlast it.
-    pub fn lost_since(&self, node: &str, tainted: Instant) -> Instant {
+    pub(crate) fn lost_since(&self, node: &str, tainted: Instant) -> Instant {
         let clocks = self.clocks.get(node);
         clocks.and_then(|clocks| clocks.other.map(|since| since.max(tainted)).or(clocks.disk)).unwrap_or(tainted)
     }
@@ -116,18 +116,18 @@ impl Absences {
         before != state(self)
     }
 
-    pub fn next_update(&self, lead: Duration) -> Option<Instant> {
+    pub(crate) fn next_update(&self, lead: Duration) -> Option<Instant> {
         self.disrupted_since.filter(|_| !self.is_disruption_lasting).map(|since| since + lead)
     }
 
-    pub fn kubernetes_taints_at(&self, node: &str, lead: Duration) -> Option<Instant> {
+    pub(crate) fn kubernetes_taints_at(&self, node: &str, lead: Duration) -> Option<Instant> {
         let clocks = self.clocks.get(node).filter(|_| !self.is_disruption_lasting)?;
         let lead = if clocks.is_inherited { Duration::ZERO } else { lead };
         Some(clocks.other.or(clocks.unheard)? + lead).max(self.recovered_at)
     }
 
     /// The latest start of the tolerations. A pause may delay the taint, but no eviction beyond Kubernetes' time.
-    pub fn taint_due(&self, node: &str, grace: Duration, lead: Duration) -> Option<Instant> {
+    pub(crate) fn taint_due(&self, node: &str, grace: Duration, lead: Duration) -> Option<Instant> {
         Some(self.kubernetes_taints_at(node, lead)?.max(self.clocks.get(node)?.not_ready + grace))
     }
 

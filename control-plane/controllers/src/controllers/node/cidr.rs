@@ -22,7 +22,7 @@ use ipnetwork::IpNetwork;
 /// A CIDR rests for as long as a Pod's address does, and longer than Pods outlive their Node.
 const REST: Duration = Duration::from_secs(60);
 /// Key of the system keyspace: how many pieces were given, decimal; never less than were.
-pub const NEXT: &str = "pod-cidrs/next";
+pub(crate) const NEXT: &str = "pod-cidrs/next";
 
 /// A cluster pod CIDR, cut into Nodes' CIDRs of `node_prefix`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -81,7 +81,7 @@ impl PodRange {
 
 /// Gives Nodes their pod CIDRs.
 #[derive(Debug, Default)]
-pub struct CidrAllocator {
+pub(crate) struct CidrAllocator {
     ranges: Vec<PodRange>,
     /// What each Node has, also what was just promised to it.
     of_node: HashMap<Arc<str>, Vec<IpNetwork>>,
@@ -114,7 +114,7 @@ impl CidrAllocator {
     }
 
     /// Other ranges: as a rule the same with one appended.
-    pub fn set_ranges(&mut self, ranges: Vec<PodRange>) {
+    pub(crate) fn set_ranges(&mut self, ranges: Vec<PodRange>) {
         self.ranges = ranges;
     }
 
@@ -155,7 +155,7 @@ impl CidrAllocator {
 
     /// The CIDRs for a Node that has none: those promised before, those that it had until it was
     /// deleted a moment ago, or a free one. Empty: none is free.
-    pub fn allocate(&mut self, node: &Arc<str>, now: Instant) -> Vec<String> {
+    pub(crate) fn allocate(&mut self, node: &Arc<str>, now: Instant) -> Vec<String> {
         if let Some(promised) = self.of_node.get(node) {
             return promised.iter().map(ToString::to_string).collect();
         }
@@ -189,7 +189,7 @@ impl CidrAllocator {
     }
 
     /// When a resting CIDR becomes free.
-    pub fn next_free(&self) -> Option<Instant> {
+    pub(crate) fn next_free(&self) -> Option<Instant> {
         self.resting.values().map(|(until, _)| *until).chain(self.began.map(|at| at + REST)).min()
     }
 

@@ -32,7 +32,7 @@ use crate::reconcile::{
 
 /// The input for allocating Pod CIDRs.
 #[derive(Debug, Clone)]
-pub struct PodRanges {
+pub(crate) struct PodRanges {
     ranges: Vec<PodRange>,
     allocated: u64,
 }
@@ -50,7 +50,7 @@ impl PodRanges {
 
 /// Writes Nodes' conditions, taints and Pod CIDRs, and evicts Pods.
 #[derive(Debug, Default)]
-pub struct NodeController {
+pub(crate) struct NodeController {
     monitor: HealthMonitor,
     assessment_due: bool,
     cidrs: CidrAllocator,

@@ -20,7 +20,7 @@ const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
 
 /// See the module.
 #[derive(Debug, Default)]
-pub struct ExclusivePodController {
+pub(crate) struct ExclusivePodController {
     /// The exclusive Pods, to be checked again when a node joins, leaves or gets other labels.
     pods: HashSet<ObjectKey>,
 }

@@ -30,7 +30,7 @@ impl History {
 
 /// The recent failures of every node.
 #[derive(Debug, Default)]
-pub struct Flapping(HashMap<Arc<str>, History>);
+pub(crate) struct Flapping(HashMap<Arc<str>, History>);
 
 impl Flapping {
     /// The node was declared dead.
@@ -60,7 +60,7 @@ impl Flapping {
     }
 
     /// When the backoff of a node that has returned ends; `None` if it is not held back.
-    pub fn held_until(&self, node: &str, settings: &Settings, now: Instant) -> Option<Instant> {
+    pub(crate) fn held_until(&self, node: &str, settings: &Settings, now: Instant) -> Option<Instant> {
         let history = self.0.get(node)?;
         Some(history.returned? + history.backoff(settings)).filter(|until| *until > now)
     }

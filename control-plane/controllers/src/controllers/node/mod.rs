@@ -43,8 +43,8 @@ mod tests;
 
 use std::time::{Duration, Instant};
 
-pub use controller::{NodeController, PodRanges};
-pub use exclusive::ExclusivePodController;
+pub(crate) use controller::{NodeController, PodRanges};
+pub(crate) use exclusive::ExclusivePodController;
 use k8s_openapi::api::core::v1::{Node, NodeCondition};
 use trellis_model::Typed as _;
 use trellis_model::evacuation::{Evacuation, is_shutting_down};
@@ -56,9 +56,9 @@ use crate::reconcile::{EventRecord, Item, Now, Plan, Write};
 
 /// The default of the setting `node-not-ready-grace`: Kubernetes' node-monitor grace period, since an agent that is
 /// only being upgraded is back sooner.
-pub const NOT_READY_GRACE: Duration = Duration::from_secs(40);
+pub(crate) const NOT_READY_GRACE: Duration = Duration::from_secs(40);
 /// Holds the agent's own word while it is overruled.
-pub const AGENT_READY: &str = "node.trellis.dev/agent-ready";
+pub(crate) const AGENT_READY: &str = "node.trellis.dev/agent-ready";
 
 pub(crate) const READY: &str = "Ready";
 pub(crate) const NETWORK_UNAVAILABLE: &str = "NetworkUnavailable";
@@ -135,7 +135,7 @@ fn plan_with(input: &Input<'_>, timing: Timing, now: &Now) -> Plan {
 }
 
 /// What an earlier leader wrote into its object.
-pub fn prior_health(node: &Node) -> NodeHealth {
+pub(crate) fn prior_health(node: &Node) -> NodeHealth {
     let list = node.status.as_ref().and_then(|s| s.conditions.as_ref());
     match conditions::find(list, READY).and_then(|c| c.reason.as_deref()) {
         Some(DEAD_REASON) => NodeHealth::Dead,

@@ -26,7 +26,7 @@ pub(super) struct Swap<'a> {
 
 impl<'a> Swap<'a> {
     /// What the user has asked for.
-    pub fn protection(self) -> Protection {
+    pub(crate) fn protection(self) -> Protection {
         if deletion_cost(self.replacement) > deletion_cost(self.original.pod) {
             Protection::Lasting("its deletion cost is higher")
         } else {
@@ -45,7 +45,7 @@ impl<'a> Swap<'a> {
     }
 
     /// What the original's required affinities say.
-    pub fn own_affinity(self) -> Protection {
+    pub(crate) fn own_affinity(self) -> Protection {
         rules(self.original.pod).affinity.iter().map(|term| self.partners(term)).max().unwrap_or(Protection::None)
     }
 

@@ -44,7 +44,7 @@ pub(crate) struct Subject<'a> {
 
 impl<'a> Subject<'a> {
     /// The decision on traffic and connections, which no timer changes; `None` for an untroubled Pod.
-    pub fn untimed_decision(self, node: &Node) -> Option<Decision> {
+    pub(crate) fn untimed_decision(self, node: &Node) -> Option<Decision> {
         // A mark can precede the grace period, and outlast the trouble.
         let cause = cause(node).or(self.pod.object.lost.then_some(Cause::NotReady))?;
         let has_successor = self.pod.object.replaced && cause == Cause::Dead;

@@ -20,12 +20,12 @@ use crate::reconcile::{
 };
 
 /// The controller of ReplicaSets.
-pub type ReplicaSetController = Replicator<ReplicaSet>;
+pub(crate) type ReplicaSetController = Replicator<ReplicaSet>;
 /// The controller of ReplicationControllers.
-pub type ReplicationManager = Replicator<ReplicationController>;
+pub(crate) type ReplicationManager = Replicator<ReplicationController>;
 
 /// A kind that the ReplicaSet planner can manage.
-pub trait Replicated: Typed {
+pub(crate) trait Replicated: Typed {
     /// The object as a ReplicaSet.
     fn view(item: &Arc<Item<Self>>) -> Arc<Item<ReplicaSet>>;
     /// Translates a write that was planned for the view.
@@ -44,7 +44,7 @@ impl Replicated for ReplicaSet {
 
 /// Keeps the Pods of each `T` at the desired number.
 #[derive(Debug, Default)]
-pub struct Replicator<T> {
+pub(crate) struct Replicator<T> {
     kind: PhantomData<T>,
     /// Why admission refused a ReplicaSet's Pods, until its next reconcile.
     refused: HashMap<ObjectKey, String>,

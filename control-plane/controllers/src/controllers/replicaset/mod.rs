@@ -20,7 +20,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use controller::{ReplicaSetController, Replicated, ReplicationManager, Replicator};
+pub(crate) use controller::{ReplicaSetController, Replicated, ReplicationManager, Replicator};
 use k8s_openapi::api::apps::v1::ReplicaSet;
 use k8s_openapi::api::core::v1::{Pod, Toleration};
 use trellis_model::Typed as _;
@@ -39,7 +39,7 @@ use crate::reconcile::{
 
 /// Pods made or deleted in one transaction: the API's limit is 1,000 objects, and half a
 /// megabyte of Pods keeps one log entry short for everybody else.
-pub const BURST: usize = 250;
+pub(crate) const BURST: usize = 250;
 /// Bytes of Pods in it: what is left is for the ReplicaSet's own status beside them.
 const POD_BYTES: usize = TRANSACTION_BYTES - MAX_OBJECT_BYTES;
 /// How soon a node that keeps no Pods is looked at again for a template that names it.

@@ -32,7 +32,7 @@ struct Rank<'a> {
 }
 
 /// The `count` Pods that are missed least; `lost` says which nodes are. O(related + active · log active).
-pub fn victims<'a>(
+pub(crate) fn victims<'a>(
     active: &[&'a Arc<Item<PodSummary>>],
     related: &[Arc<Item<PodSummary>>],
     lost: &dyn Fn(&str) -> bool,

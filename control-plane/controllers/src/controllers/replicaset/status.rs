@@ -10,10 +10,10 @@ use crate::controllers::workload::nonzero;
 use crate::reconcile::{Item, Now, Write};
 
 /// Kubernetes' condition of a ReplicaSet that cannot make its Pods.
-pub const FAILURE: &str = "ReplicaFailure";
+pub(crate) const FAILURE: &str = "ReplicaFailure";
 
 /// The status of this moment, and when a ready Pod will become available by time alone.
-pub fn compute(input: &Input<'_>, now: &Now) -> (ReplicaSetStatus, Option<Duration>) {
+pub(crate) fn compute(input: &Input<'_>, now: &Now) -> (ReplicaSetStatus, Option<Duration>) {
     let (set, counts) = (&input.set.object, input.counts);
     let spec = &set.spec;
     let template_labels = spec.template.as_ref().and_then(|template| template.metadata.as_ref()?.labels.as_ref());
@@ -40,12 +40,12 @@ pub fn failure(set: &Item<ReplicaSet>) -> Option<&ReplicaSetCondition> {
 }
 
 /// Whether the status says already that Pods cannot be made for this reason.
-pub fn tells_failure(set: &Item<ReplicaSet>, message: &str) -> bool {
+pub(crate) fn tells_failure(set: &Item<ReplicaSet>, message: &str) -> bool {
     failure(set).is_some_and(|c| c.message.as_deref() == Some(message))
 }
 
 /// Says why Pods cannot be made, or no longer that they cannot.
-pub fn set_failure(status: &mut ReplicaSetStatus, message: Option<String>, now: &Now) {
+pub(crate) fn set_failure(status: &mut ReplicaSetStatus, message: Option<String>, now: &Now) {
     let mut list = status.conditions.take().unwrap_or_default();
     let told = |c: &ReplicaSetCondition| c.type_.as_deref() == Some(FAILURE) && c.message == message;
     if message.is_none() || !list.iter().any(told) {

@@ -32,7 +32,7 @@ fn ips_of(service: &Item<Service>) -> impl Iterator<Item = IpAddr> {
 
 /// Keeps one IPAddress for each cluster IP.
 #[derive(Debug)]
-pub struct IpAddressController;
+pub(crate) struct IpAddressController;
 
 impl Controller for IpAddressController {
     fn name(&self) -> &'static str {
@@ -75,7 +75,7 @@ fn record(ip: &str, service: &Item<Service>) -> IPAddress {
 
 /// The Service range that `cluster init` was given.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct InitialRange(Option<String>);
+pub(crate) struct InitialRange(Option<String>);
 
 impl InitialRange {
     /// Reads it from the cluster's configuration.
@@ -86,7 +86,7 @@ impl InitialRange {
 
 /// Creates the ServiceCIDR `kubernetes`, and keeps the finalizer and the Ready condition of every ServiceCIDR.
 #[derive(Debug, Default)]
-pub struct ServiceCidrController {
+pub(crate) struct ServiceCidrController {
     initial: InitialRange,
     ipv6: Option<Ipv6Network>,
 }

@@ -13,7 +13,7 @@ pub(super) const NAME: &str = "kube-dns";
 
 /// See the module.
 #[derive(Debug)]
-pub struct DnsServiceController;
+pub(crate) struct DnsServiceController;
 
 impl Controller for DnsServiceController {
     fn name(&self) -> &'static str {

@@ -16,7 +16,7 @@ const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
 
 /// See the module.
 #[derive(Debug)]
-pub struct DnsEndpointsController;
+pub(crate) struct DnsEndpointsController;
 
 impl Controller for DnsEndpointsController {
     fn name(&self) -> &'static str {

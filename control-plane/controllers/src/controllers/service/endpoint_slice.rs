@@ -12,7 +12,7 @@ const MANAGER: &str = "endpointslice-controller.k8s.io";
 
 /// See the module. A reconcile costs O(the Service's Pods).
 #[derive(Debug)]
-pub struct EndpointSliceController;
+pub(crate) struct EndpointSliceController;
 
 impl Controller for EndpointSliceController {
     fn name(&self) -> &'static str {

@@ -18,7 +18,7 @@ const MAX_ADDRESSES: usize = 1000;
 
 /// See the module.
 #[derive(Debug, Default)]
-pub struct EndpointsController {
+pub(crate) struct EndpointsController {
     /// The uids of the Endpoints whose Service has just been deleted. As in Kubernetes, a user's own Endpoints go with
     /// their Service; but they must stay if they are created first.
     abandoned: HashMap<ObjectKey, String>,

@@ -21,7 +21,7 @@ const MAX_PER_SUBSET: usize = 1000;
 
 /// See the module.
 #[derive(Debug)]
-pub struct MirroringController;
+pub(crate) struct MirroringController;
 
 impl Controller for MirroringController {
     fn name(&self) -> &'static str {

@@ -24,15 +24,15 @@ mod slices;
 mod tests;
 mod virtual_ips;
 
-pub use addresses::{InitialRange, IpAddressController, ServiceCidrController};
-pub use dns::DnsServiceController;
-pub use dns_endpoints::DnsEndpointsController;
-pub use endpoint_slice::EndpointSliceController;
-pub use endpoints::EndpointsController;
-pub use load_balancer::LoadBalancerController;
-pub use mirroring::MirroringController;
+pub(crate) use addresses::{InitialRange, IpAddressController, ServiceCidrController};
+pub(crate) use dns::DnsServiceController;
+pub(crate) use dns_endpoints::DnsEndpointsController;
+pub(crate) use endpoint_slice::EndpointSliceController;
+pub(crate) use endpoints::EndpointsController;
+pub(crate) use load_balancer::LoadBalancerController;
+pub(crate) use mirroring::MirroringController;
 use trellis_model::{Resource, Typed};
-pub use virtual_ips::VirtualIpController;
+pub(crate) use virtual_ips::VirtualIpController;
 
 use crate::reconcile::{Item, ObjectKey};
 

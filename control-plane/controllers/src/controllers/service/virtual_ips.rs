@@ -27,7 +27,7 @@ fn holder(service: &Item<Service>) -> Vec<String> {
 
 /// See the module.
 #[derive(Debug, Default)]
-pub struct VirtualIpController {
+pub(crate) struct VirtualIpController {
     api_address: Option<Ipv4Addr>,
     /// When to warn about each Service whose address has no holder.
     warn_at: BTreeMap<ObjectKey, Instant>,

@@ -61,7 +61,7 @@ impl<'a> Claims<'a> {
     }
 
     /// Adds a volume for each claim, in place of any volume of that name.
-    pub fn add_volumes(self, ordinal: u32, pod: &mut PodSpec) {
+    pub(crate) fn add_volumes(self, ordinal: u32, pod: &mut PodSpec) {
         for (template, claim_name) in self.named(ordinal) {
             let name = volume_name(template).to_owned();
             let volumes = pod.volumes.get_or_insert_default();
@@ -71,7 +71,7 @@ impl<'a> Claims<'a> {
         }
     }
 
-    pub fn create_missing(self, ordinal: u32, plan: &mut Plan) {
+    pub(crate) fn create_missing(self, ordinal: u32, plan: &mut Plan) {
         let (set, (with_set, _)) = (self.owner.name(), self.policy());
         for (template, name) in self.named(ordinal).filter(|(_, name)| self.get(name).is_none()) {
             let message = format!("create Claim {name} Pod {set}-{ordinal} in StatefulSet {set} success");
@@ -94,7 +94,7 @@ impl<'a> Claims<'a> {
 
     /// The writes that make the claims' owners match the retention policy. `pods` yields each ordinal, its Pod, and
     /// whether that is being scaled away.
-    pub fn apply_retention(self, pods: impl Iterator<Item = (u32, &'a Item<PodSummary>, bool)>) -> Vec<Write> {
+    pub(crate) fn apply_retention(self, pods: impl Iterator<Item = (u32, &'a Item<PodSummary>, bool)>) -> Vec<Write> {
         let (with_set, with_pod) = self.policy();
         let (mut writes, mut seen) = (Vec::new(), HashSet::new());
         for (ordinal, pod, surplus) in pods {

@@ -16,7 +16,7 @@ use crate::reconcile::{
 
 /// Creates, updates and deletes the Pods and claims of StatefulSets.
 #[derive(Debug, Default)]
-pub struct StatefulSetController {
+pub(crate) struct StatefulSetController {
     failures: Failures,
     /// By StatefulSet, the names of the Pods that were deleted from a lost node and have no successor yet.
     lost: HashMap<ObjectKey, HashSet<String>>,

@@ -16,7 +16,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use claims::Claims;
-pub use controller::StatefulSetController;
+pub(crate) use controller::StatefulSetController;
 use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetSpec, StatefulSetStatus};
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use trellis_model::selector::LabelSelector;

@@ -26,7 +26,7 @@ fn keys(names: Vec<String>) -> Vec<ObjectKey> {
 
 /// See the module.
 #[derive(Debug)]
-pub struct AttributesClassController;
+pub(crate) struct AttributesClassController;
 
 impl Controller for AttributesClassController {
     fn name(&self) -> &'static str {

@@ -32,7 +32,7 @@ fn unbound_keys(cache: &Cache) -> Vec<ObjectKey> {
 
 /// See the module.
 #[derive(Debug, Default)]
-pub struct ClaimController {
+pub(crate) struct ClaimController {
     /// The last Event about each waiting claim, so that it is not repeated.
     reported: HashMap<ObjectKey, String>,
 }

@@ -19,7 +19,7 @@ const RECORD: &str = "default-storage-class";
 
 /// Whether the cluster has ever had a StorageClass.
 #[derive(Debug, Clone, Copy)]
-pub struct DefaultClassRecord(bool);
+pub(crate) struct DefaultClassRecord(bool);
 
 impl DefaultClassRecord {
     /// Reads it from the system keyspace.
@@ -30,7 +30,7 @@ impl DefaultClassRecord {
 
 /// See the module.
 #[derive(Debug, Default)]
-pub struct DefaultClassController {
+pub(crate) struct DefaultClassController {
     /// The record was absent when last read, and nothing has been planned since.
     is_due: bool,
 }

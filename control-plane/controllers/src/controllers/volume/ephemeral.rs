@@ -13,7 +13,7 @@ use crate::storage::PODS_BY_CLAIM;
 
 /// See the module.
 #[derive(Debug)]
-pub struct EphemeralVolumeController;
+pub(crate) struct EphemeralVolumeController;
 
 impl Controller for EphemeralVolumeController {
     fn name(&self) -> &'static str {

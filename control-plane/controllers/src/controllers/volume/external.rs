@@ -28,7 +28,7 @@ impl CancelledClaims {
     }
 
     /// Whether a volume whose claim is gone may be deleted.
-    pub fn allow_deletion(&self, volume: &PersistentVolume) -> bool {
+    pub(crate) fn allow_deletion(&self, volume: &PersistentVolume) -> bool {
         let was_cancelled = model::claim_uid(volume).is_some_and(|uid| self.0.iter().any(|known| known == uid));
         // The verdict of an earlier leader stands: an edit would have reset the phase.
         deletion::was_bound(volume) || model::awaits_deletion(volume) || (was_cancelled && is_unused(volume))

@@ -22,14 +22,14 @@ mod safety_tests;
 #[cfg(test)]
 mod tests;
 
-pub use attach::AttachController;
+pub(crate) use attach::AttachController;
 pub(crate) use attach::{Disk, holds_attachment};
-pub use attributes_class::AttributesClassController;
-pub use claim::ClaimController;
-pub use default_class::{DefaultClassController, DefaultClassRecord};
-pub use ephemeral::EphemeralVolumeController;
+pub(crate) use attributes_class::AttributesClassController;
+pub(crate) use claim::ClaimController;
+pub(crate) use default_class::{DefaultClassController, DefaultClassRecord};
+pub(crate) use ephemeral::EphemeralVolumeController;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-pub use reclaim::VolumeController;
+pub(crate) use reclaim::VolumeController;
 
 const COMPONENT: &str = "persistentvolume-controller";
 

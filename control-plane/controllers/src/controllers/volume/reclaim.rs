@@ -27,7 +27,7 @@ const BY_CLAIM_UID: Index<PersistentVolume> =
 
 /// See the module.
 #[derive(Debug, Default)]
-pub struct VolumeController {
+pub(crate) struct VolumeController {
     cancelled: CancelledClaims,
 }
 

@@ -24,7 +24,7 @@ use crate::reconcile::{
 };
 
 /// Writes in one transaction, roughly; the rest follow in the next.
-pub const BURST: usize = 100;
+pub(crate) const BURST: usize = 100;
 
 /// The workload being reconciled.
 #[derive(Debug, Clone, Copy)]
@@ -90,7 +90,7 @@ impl<'a> Owner<'a> {
     }
 
     /// A Pod from a template, labelled with its revision.
-    pub fn new_pod(&self, name: String, template: &PodTemplateSpec, revision: &str) -> Pod {
+    pub(crate) fn new_pod(&self, name: String, template: &PodTemplateSpec, revision: &str) -> Pod {
         let from = template.metadata.clone().unwrap_or_default();
         let mut labels = from.labels.unwrap_or_default();
         labels.insert(REVISION_LABEL.to_owned(), revision.to_owned());
@@ -110,7 +110,7 @@ impl<'a> Owner<'a> {
 
 /// How far a Pod is from serving.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Readiness {
+pub(crate) enum Readiness {
     /// Not Ready, terminating, finished, or on a lost node.
     NotReady,
     /// Ready for less than `minReadySeconds`.
@@ -155,7 +155,7 @@ pub fn scaled(value: Option<&IntOrString>, total: usize, round_up: bool) -> usiz
 }
 
 /// A status counter that Kubernetes omits when it is zero.
-pub fn nonzero(count: i32) -> Option<i32> {
+pub(crate) fn nonzero(count: i32) -> Option<i32> {
     (count != 0).then_some(count)
 }
 

@@ -31,7 +31,7 @@ impl<'a> Vacancies<'a> {
     }
 
     /// Like [`Vacancies::reserve`], for Pods of one node that must all go to the same other node.
-    pub fn reserve_together(&mut self, pods: &[&Arc<Item<PodSummary>>]) -> bool {
+    pub(crate) fn reserve_together(&mut self, pods: &[&Arc<Item<PodSummary>>]) -> bool {
         let Self { cache, now, .. } = *self;
         let Some(first) = pods.first() else { return true };
         let scheduler = self.scheduler.get_or_insert_default();

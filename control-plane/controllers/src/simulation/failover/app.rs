@@ -66,12 +66,12 @@ impl App {
         format!("{self:?}").to_lowercase()
     }
 
-    pub fn is_recreated(self) -> bool {
+    pub(crate) fn is_recreated(self) -> bool {
         matches!(self, Self::Recreate | Self::HostPort | Self::LocalDatabase | Self::NetworkDatabase)
     }
 
     /// Whether a second process of it does harm, and no detach prevents that.
-    pub fn is_singleton(self) -> bool {
+    pub(crate) fn is_singleton(self) -> bool {
         matches!(self, Self::Recreate | Self::HostPort | Self::LocalDatabase | Self::NfsDatabase)
     }
 
@@ -79,16 +79,16 @@ impl App {
         self.has_local_volume() || self.has_network_disk() || self == Self::NfsDatabase
     }
 
-    pub fn has_local_volume(self) -> bool {
+    pub(crate) fn has_local_volume(self) -> bool {
         matches!(self, Self::LocalVolume | Self::LocalDatabase)
     }
 
-    pub fn has_network_disk(self) -> bool {
+    pub(crate) fn has_network_disk(self) -> bool {
         matches!(self, Self::NetworkDatabase | Self::NetworkSet)
     }
 
     /// In the order in which they are applied.
-    pub fn manifests(self, history: &History) -> Vec<Value> {
+    pub(crate) fn manifests(self, history: &History) -> Vec<Value> {
         let (name, traits) = (self.name(), history.traits(self));
         let object = |version: &str, kind: &str, spec: Value| {
             let metadata = json!({"namespace": (kind != "PersistentVolume").then_some("default"), "name": name});

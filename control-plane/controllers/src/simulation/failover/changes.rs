@@ -56,7 +56,7 @@ impl Change {
     }
 
     /// A scale-up or an undo, for which Kubernetes does not wait for the same ReplicaSet's terminating Pod either.
-    pub fn may_overlap(&self) -> bool {
+    pub(crate) fn may_overlap(&self) -> bool {
         matches!(self.edit, Edit::Scale(1..) | Edit::Image(FIRST_IMAGE))
     }
 

@@ -161,7 +161,7 @@ impl Observer {
     }
 
     /// Call it before the agents act on the controllers' writes.
-    pub fn check_deletions(&mut self, run: &Run<'_>) {
+    pub(crate) fn check_deletions(&mut self, run: &Run<'_>) {
         for &app in run.history.apps.keys().filter(|app| !run.history.is_changed(**app)) {
             let pods = run.pods(app);
             for (machine, uid, process) in run.processes(app) {

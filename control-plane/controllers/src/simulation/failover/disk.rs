@@ -60,7 +60,7 @@ pub(super) struct Mount {
 }
 
 impl Mount {
-    pub fn can_write(&self, cache: &Cache, node: &str) -> bool {
+    pub(crate) fn can_write(&self, cache: &Cache, node: &str) -> bool {
         self.through.is_some() && self.through.as_deref() == connection(cache, node)
     }
 
@@ -78,7 +78,7 @@ impl Mount {
         self.can_write(cache, node)
     }
 
-    pub fn lose_power(&mut self) {
+    pub(crate) fn lose_power(&mut self) {
         self.through = None;
     }
 

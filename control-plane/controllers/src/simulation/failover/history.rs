@@ -146,7 +146,7 @@ impl History {
         Self { nodes, apps, faults, incidents, versions, start_delay, changes, is_disguised: false }
     }
 
-    pub fn traits(&self, app: App) -> Traits {
+    pub(crate) fn traits(&self, app: App) -> Traits {
         self.apps[&app]
     }
 
@@ -155,24 +155,24 @@ impl History {
     }
 
     /// The app that `Companion` must be near.
-    pub fn partner(&self) -> App {
+    pub(crate) fn partner(&self) -> App {
         if self.apps.contains_key(&App::Single) { App::Single } else { App::Recreate }
     }
 
     /// The times at which a fault begins or ends.
-    pub fn edges(&self) -> impl Iterator<Item = Duration> {
+    pub(crate) fn edges(&self) -> impl Iterator<Item = Duration> {
         self.incidents.iter().flat_map(|incident| [incident.during.start, incident.during.end])
     }
 
-    pub fn includes(&self, fault: Fault) -> bool {
+    pub(crate) fn includes(&self, fault: Fault) -> bool {
         self.incidents.iter().any(|incident| incident.fault == fault)
     }
 
-    pub fn is_troubled(&self, node: usize, at: Duration) -> bool {
+    pub(crate) fn is_troubled(&self, node: usize, at: Duration) -> bool {
         self.on(node).any(|incident| incident.during.contains(&at))
     }
 
-    pub fn count_troubled(&self, at: Duration) -> usize {
+    pub(crate) fn count_troubled(&self, at: Duration) -> usize {
         (0..self.nodes).filter(|node| self.is_troubled(*node, at)).count()
     }
 
@@ -186,7 +186,7 @@ impl History {
 
     /// A node that returns from a partition with a silent agent cannot be told from one that has rebooted, so its Pods
     /// get no traffic. Kubernetes sends them traffic for the rest of its 50 s.
-    pub fn looks_rebooted(&self, at: Duration) -> bool {
+    pub(crate) fn looks_rebooted(&self, at: Duration) -> bool {
         let mut partitions = self.incidents.iter().filter(|incident| incident.fault == Fault::Partition);
         partitions.any(|cut| {
             cut.during.end <= at && [cut.during.end, at].iter().all(|at| self.has(Fault::Silence, cut.node, *at))
@@ -194,13 +194,13 @@ impl History {
     }
 
     /// Whether no toleration can run out on the node, and it is not drained.
-    pub fn is_brief(&self, node: usize, ignored: Option<Fault>) -> bool {
+    pub(crate) fn is_brief(&self, node: usize, ignored: Option<Fault>) -> bool {
         let counted = self.on(node).filter(|incident| Some(incident.fault) != ignored);
         let total: Duration = counted.map(|incident| incident.during.end - incident.during.start).sum();
         total < BRIEF && self.on(node).all(|incident| incident.fault != Fault::Drain)
     }
 
-    pub fn are_all_brief(&self) -> bool {
+    pub(crate) fn are_all_brief(&self) -> bool {
         (0..self.nodes).all(|node| self.is_brief(node, None))
     }
 }

@@ -81,7 +81,7 @@ impl Local {
         self.started.is_some() && self.behavior == Behavior::Works && self.serves_at <= at
     }
 
-    pub fn skip_start_delay(&mut self) {
+    pub(crate) fn skip_start_delay(&mut self) {
         self.serves_at = Duration::ZERO;
     }
 
@@ -162,7 +162,7 @@ impl Machine {
         Self { index, name: format!("n{index}").into(), is_reachable: true, ..Self::default() }
     }
 
-    pub fn deadlines(&self) -> impl Iterator<Item = Duration> {
+    pub(crate) fn deadlines(&self) -> impl Iterator<Item = Duration> {
         let of_pods = self
             .pods
             .values()
@@ -172,7 +172,7 @@ impl Machine {
     }
 
     /// Applies the faults. Returns whether the lease or gossip notices a change.
-    pub fn suffer(&mut self, history: &History, at: Duration) -> bool {
+    pub(crate) fn suffer(&mut self, history: &History, at: Duration) -> bool {
         let has = |fault| history.has(fault, self.index, at);
         let is_heard = !has(Fault::Partition) && !has(Fault::Silence);
         let is_off = has(Fault::PowerCut) || (has(Fault::Reboot) && (self.is_off || !is_heard));

@@ -45,7 +45,7 @@ pub(super) struct Run<'a> {
 }
 
 impl<'a> Run<'a> {
-    pub fn play(history: &'a History) -> Observer {
+    pub(crate) fn play(history: &'a History) -> Observer {
         let mut run = Self::deploy(history);
         let mut observer = Observer::new(&run);
         let never_starts = |(app, traits): (&App, &Traits)| match traits.elsewhere {

@@ -91,7 +91,7 @@ impl Contents {
         self.objects.values().filter_map(AnyObject::downcast_ref)
     }
 
-    pub fn cluster_uid(&self, kind: Resource, name: &str) -> Option<&String> {
+    pub(crate) fn cluster_uid(&self, kind: Resource, name: &str) -> Option<&String> {
         self.cluster.get(&key_of(kind, "", name)).map(|stored| &stored.object.index.uid)
     }
 

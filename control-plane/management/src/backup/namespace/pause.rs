@@ -62,15 +62,15 @@ impl Record {
         Self { id, backup_revision, copy_of, phase: Phase::Replacing, expired: false, renewals: 0 }
     }
 
-    pub fn is_unfinished(&self) -> bool {
+    pub(crate) fn is_unfinished(&self) -> bool {
         matches!(self.phase, Phase::Replacing | Phase::Stopping)
     }
 
-    pub fn is_paused(&self) -> bool {
+    pub(crate) fn is_paused(&self) -> bool {
         self.is_unfinished() && !self.expired
     }
 
-    pub fn to_op(&self, namespace: &str, when: SysWhen) -> Result<Op, ApiError> {
+    pub(crate) fn to_op(&self, namespace: &str, when: SysWhen) -> Result<Op, ApiError> {
         let value = serde_json::to_vec(self).map_err(|error| ApiError::Internal(error.to_string()))?;
         Ok(Op::SysPut { key: format!("{PREFIX}{namespace}"), when, value: value.into() })
     }

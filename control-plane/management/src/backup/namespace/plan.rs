@@ -29,7 +29,7 @@ pub(super) struct Input<'a> {
 impl Input<'_> {
     /// The UID of a Namespace that only has the name of the backup's. The restore replaces it, because the UID decides
     /// whose trash the restored RoleBindings give access to.
-    pub fn replaced_namespace_uid(&self) -> Option<&str> {
+    pub(crate) fn replaced_namespace_uid(&self) -> Option<&str> {
         let (saved, existing) = (self.saved.namespace.as_ref()?, self.current.namespace.as_ref()?);
         (self.saved.copy_of.is_none() && saved.uid() != existing.uid()).then(|| existing.uid())
     }

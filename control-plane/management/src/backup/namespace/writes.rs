@@ -47,7 +47,7 @@ impl Write {
         1 + specs.map(|spec| 4 + spec.ports.iter().flatten().count()).sum::<usize>()
     }
 
-    pub fn into_op(self, admission: &Admission, now: Timestamp) -> Result<Op, ApiError> {
+    pub(crate) fn into_op(self, admission: &Admission, now: Timestamp) -> Result<Op, ApiError> {
         let target = self.object();
         let revision = target.meta().resource_version.as_ref().and_then(|text| text.parse().ok());
         let (key, unchanged) = (key(target), When::Revision(revision.unwrap_or_default()));

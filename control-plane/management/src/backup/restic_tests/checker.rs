@@ -11,7 +11,7 @@ use trellis_proto::backup::Unverified;
 use super::PASSPHRASE;
 use super::site::S3_KEYS;
 
-pub fn restic_environment<'a>(command: &'a mut Command, location: &str, password: &str) -> &'a mut Command {
+pub(crate) fn restic_environment<'a>(command: &'a mut Command, location: &str, password: &str) -> &'a mut Command {
     command.env_clear().env("PATH", "/usr/bin:/bin").envs(S3_KEYS).stdin(Stdio::null());
     command.env("RESTIC_REPOSITORY", location).env("RESTIC_PASSWORD", password)
 }
@@ -28,11 +28,11 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    pub fn is_of_trellis(&self) -> bool {
+    pub(crate) fn is_of_trellis(&self) -> bool {
         self.tags.iter().any(|tag| tag == "trellis")
     }
 
-    pub fn backup_name(&self) -> Option<&str> {
+    pub(crate) fn backup_name(&self) -> Option<&str> {
         self.tags.iter().find_map(|tag| tag.strip_prefix("name="))
     }
 }
@@ -72,7 +72,7 @@ impl View {
     }
 }
 
-pub struct Checker {
+pub(crate) struct Checker {
     program: PathBuf,
     location: String,
     password: String,
@@ -99,7 +99,7 @@ impl Checker {
     }
 
     /// An ID is the hash of its snapshot, so in an intact repository a known snapshot still has its content.
-    pub fn look(&self, earlier: &View) -> View {
+    pub(crate) fn look(&self, earlier: &View) -> View {
         let is_intact = self.run(&["check", "--read-data"]).is_some();
         let mut snapshots: Vec<Snapshot> =
             serde_json::from_slice(&self.run(&["snapshots", "--json"]).unwrap()).unwrap();

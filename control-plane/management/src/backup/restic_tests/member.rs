@@ -36,7 +36,7 @@ exec "$RESTIC" "$@"
 "#;
 
 #[derive(Debug, Clone, Copy)]
-pub struct Kill {
+pub(crate) struct Kill {
     /// How many runs of restic are spared.
     pub calls: u32,
     pub delay: Duration,
@@ -82,7 +82,7 @@ impl Member {
         Self { destination: Destination::Restic { repository, location: location.to_owned() }, names, directory }
     }
 
-    pub fn back_up(&self, started: Timestamp, exports: &[Export], keep: usize, kill: Option<Kill>) -> Outcome {
+    pub(crate) fn back_up(&self, started: Timestamp, exports: &[Export], keep: usize, kill: Option<Kill>) -> Outcome {
         let kill_file = self.directory.path().join("kill");
         if let Some(Kill { calls, delay, with_member }) = kill {
             fs::write(&kill_file, format!("{calls} {} {with_member}\n", delay.as_secs_f32())).unwrap();
@@ -113,7 +113,7 @@ impl Member {
     }
 
     /// The backups that `cluster backups` lists as complete.
-    pub fn complete_backups(&self) -> Vec<String> {
+    pub(crate) fn complete_backups(&self) -> Vec<String> {
         let listed = self.destination.list(&self.names).unwrap();
         listed.into_iter().filter(|backup| backup.kind == Kind::Complete).map(|backup| backup.name).collect()
     }

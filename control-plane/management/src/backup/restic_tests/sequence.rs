@@ -75,7 +75,7 @@ struct RunningBackup {
     pid: u64,
 }
 
-pub struct Sequence<'a> {
+pub(crate) struct Sequence<'a> {
     seed: u64,
     random: StdRng,
     site: &'a Site<'a>,

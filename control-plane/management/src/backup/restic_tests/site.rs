@@ -14,10 +14,10 @@ use trellis_test_support::{files, ports};
 
 use super::PASSPHRASE;
 
-pub const S3_KEYS: [(&str, &str); 2] = [("AWS_ACCESS_KEY_ID", KEY_ID), ("AWS_SECRET_ACCESS_KEY", SECRET_KEY)];
+pub(crate) const S3_KEYS: [(&str, &str); 2] = [("AWS_ACCESS_KEY_ID", KEY_ID), ("AWS_SECRET_ACCESS_KEY", SECRET_KEY)];
 /// A member leaves 128 MiB free, so this has room for 3 MiB.
 const SMALL_DISK: &str = "size=131m";
-pub const OVERSIZED_BYTES: usize = 4 << 20;
+pub(crate) const OVERSIZED_BYTES: usize = 4 << 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Place {
@@ -29,7 +29,7 @@ pub enum Place {
 
 /// Each starts when a sequence first needs it.
 #[derive(Default)]
-pub struct Servers {
+pub(crate) struct Servers {
     s3: OnceLock<Option<SeaweedFs>>,
     rest: OnceLock<Option<(AppendOnlyServer, TempDir)>>,
 }
@@ -50,7 +50,7 @@ enum Storage<'a> {
 
 impl Servers {
     /// The error says what this machine lacks.
-    pub fn create_site(&self, place: Place, seed: u64) -> Result<Site<'_>, &'static str> {
+    pub(crate) fn create_site(&self, place: Place, seed: u64) -> Result<Site<'_>, &'static str> {
         let probe = Command::new("unshare").args(["-rpf", "--mount-proc", "true"]).status();
         if !probe.is_ok_and(|status| status.success()) {
             return Err("cannot make namespaces");
@@ -120,7 +120,7 @@ fn files_below(root: &Path, directory: &str) -> Vec<String> {
 
 impl Site<'_> {
     /// Where the repository's owner may also delete.
-    pub fn owners_location(&self) -> &str {
+    pub(crate) fn owners_location(&self) -> &str {
         match &self.storage {
             Storage::Directory(path) => path.to_str().unwrap(),
             Storage::Bucket { .. } => &self.location,

@@ -81,7 +81,7 @@ impl Obsolete {
         Ok(Self(Record { decision: Decision::Cancel { keep_pending: true }, ..Record::read(store)? }))
     }
 
-    pub fn remove_from(&self, volume: &mut PersistentVolume) {
+    pub(crate) fn remove_from(&self, volume: &mut PersistentVolume) {
         plan::apply_to(&self.0, volume);
     }
 

@@ -90,15 +90,15 @@ pub(super) enum Delay {
 }
 
 impl Entry {
-    pub fn entering(&self, state: State) -> Self {
+    pub(crate) fn entering(&self, state: State) -> Self {
         Self { state, delay: None, message: String::new(), ..self.clone() }
     }
 
-    pub fn delayed(&self, delay: Delay, message: String) -> Self {
+    pub(crate) fn delayed(&self, delay: Delay, message: String) -> Self {
         Self { delay: Some(delay), message, ..self.clone() }
     }
 
-    pub fn skipped(&self, why: &str) -> Self {
+    pub(crate) fn skipped(&self, why: &str) -> Self {
         Self { message: why.to_owned(), ..self.entering(State::Skipped) }
     }
 
@@ -130,18 +130,18 @@ impl Record {
     }
 
     /// Also returns the condition that the record has not changed since.
-    pub fn read_for_update(store: &Store) -> Result<(Self, SysWhen), ApiError> {
+    pub(crate) fn read_for_update(store: &Store) -> Result<(Self, SysWhen), ApiError> {
         let Some(stored) = store.sys_get(KEY) else { return Ok((Self::default(), SysWhen::Absent)) };
         let record = serde_json::from_slice(&stored.value)
             .map_err(|error| ApiError::Internal(format!("cannot decode the record of the restore: {error}")))?;
         Ok((record, SysWhen::Revision(stored.revision)))
     }
 
-    pub fn to_op(&self, when: SysWhen) -> Result<Op, ApiError> {
+    pub(crate) fn to_op(&self, when: SysWhen) -> Result<Op, ApiError> {
         Ok(Op::SysPut { key: KEY.to_owned(), when, value: to_json(self)? })
     }
 
-    pub fn limit_messages(&mut self) {
+    pub(crate) fn limit_messages(&mut self) {
         let messages = self.volumes.values_mut().map(|entry| &mut entry.message).filter(|text| !text.is_empty());
         for (index, message) in messages.enumerate() {
             let limit = if index < MAX_MESSAGES { MAX_MESSAGE_BYTES } else { 0 };
@@ -150,23 +150,23 @@ impl Record {
     }
 
     /// The state of the volumes that are furthest behind.
-    pub fn slowest(&self) -> State {
+    pub(crate) fn slowest(&self) -> State {
         self.volumes.values().map(|entry| entry.state).min().unwrap_or(State::Skipped)
     }
 
-    pub fn is_in_progress(&self) -> bool {
+    pub(crate) fn is_in_progress(&self) -> bool {
         self.slowest() < State::Restored
     }
 
     /// From [`Decision::Stop`] on, the volumes refuse to be read.
-    pub fn namespace_awaiting_swap(&self) -> Option<&str> {
+    pub(crate) fn namespace_awaiting_swap(&self) -> Option<&str> {
         let is_before_stop = matches!(self.decision, Decision::StageOnly | Decision::Prepare);
         let claim = self.volumes.values().find_map(|entry| entry.claim.split_once('/'));
         let is_mixed = self.objects_replaced && self.is_in_progress() && is_before_stop;
         claim.map(|(namespace, _)| namespace).filter(|_| is_mixed)
     }
 
-    pub fn commits(&self) -> u64 {
+    pub(crate) fn commits(&self) -> u64 {
         self.earlier_commits + u64::from(self.decision == Decision::Commit)
     }
 

@@ -132,7 +132,7 @@ pub fn admin() -> Caller {
     Caller::Peer(Identity::admin())
 }
 
-pub fn move_to(node: &str) -> MoveVolumeRequest {
+pub(crate) fn move_to(node: &str) -> MoveVolumeRequest {
     MoveVolumeRequest { volume: "pv-data".into(), node: node.into(), ..MoveVolumeRequest::default() }
 }
 
@@ -206,7 +206,7 @@ impl Bed {
     }
 
     /// Runs the mover until a move fails, and returns why. It must not stop a Pod.
-    pub async fn failure_of_move(&self) -> String {
+    pub(crate) async fn failure_of_move(&self) -> String {
         let store = self.volumes.ops().store();
         let (_raft, leadership) =
             tokio::sync::watch::channel(Leadership { term: 1, is_leader: true, ..Default::default() });

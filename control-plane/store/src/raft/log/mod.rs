@@ -120,7 +120,7 @@ impl LogStore {
     }
 
     /// Nothing was ever written to it.
-    pub fn is_blank(&self) -> bool {
+    pub(crate) fn is_blank(&self) -> bool {
         let memory = lock(&self.memory);
         memory.vote.is_none() && memory.last_log_id().is_none()
     }

@@ -40,7 +40,7 @@ impl Schemas {
         Self { builtin: Definitions::default(), own: Map::new(), ids: Map::new() }
     }
 
-    pub fn add_kind(&mut self, kind: &Kind) -> Named {
+    pub(crate) fn add_kind(&mut self, kind: &Kind) -> Named {
         let (json, kind) = (kind.schema.as_deref().unwrap_or_default(), kind.resource);
         let id = json!({"group": kind.group(), "version": kind.version(), "kind": kind.name()});
         if let Some(name) = builtin(kind) {
@@ -54,7 +54,7 @@ impl Schemas {
         self.named(name, id)
     }
 
-    pub fn add_list(&mut self, kind: Resource, item: &Named) -> Named {
+    pub(crate) fn add_list(&mut self, kind: Resource, item: &Named) -> Named {
         let mut schema = json!({"description": format!("A list of {} objects.", kind.name()), "type": "object",
             "required": ["items"], "properties": {"items": {"type": "array", "items": item.reference()}}});
         self.add_object_fields(&mut schema);
@@ -65,7 +65,7 @@ impl Schemas {
         self.named(name, json!({"group": kind.group(), "version": kind.version(), "kind": kind.list_kind()}))
     }
 
-    pub fn add_scale(&mut self) -> Named {
+    pub(crate) fn add_scale(&mut self) -> Named {
         let id = json!({"group": "autoscaling", "version": "v1", "kind": "Scale"});
         self.add_builtin(SCALE, id)
     }

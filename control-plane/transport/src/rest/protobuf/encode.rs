@@ -14,7 +14,7 @@ const LIST_ITEMS: u64 = 2;
 
 /// Why a response cannot be encoded.
 #[derive(Debug, thiserror::Error)]
-pub enum EncodeError {
+pub(crate) enum EncodeError {
     #[error(transparent)]
     Json(#[from] serde_json::Error),
     #[error("kind {0} has no protobuf encoding")]
@@ -33,20 +33,20 @@ pub fn object(json: &[u8]) -> Result<Vec<u8>> {
 }
 
 /// The start of a list, which `items_bytes` of [`list_item`] must follow.
-pub fn list_head(list: &Value, items_bytes: usize) -> Result<Vec<u8>> {
+pub(crate) fn list_head(list: &Value, items_bytes: usize) -> Result<Vec<u8>> {
     let mut content = Writer::default();
     content.bytes(LIST_METADATA, &message("meta.ListMeta", &list["metadata"])?);
     Ok([envelope(list, content.0.len() + items_bytes), content.0].concat())
 }
 
-pub fn list_item(json: &[u8]) -> Result<Vec<u8>> {
+pub(crate) fn list_item(json: &[u8]) -> Result<Vec<u8>> {
     let mut item = Writer::default();
     item.bytes(LIST_ITEMS, &content(&serde_json::from_slice(json)?)?);
     Ok(item.0)
 }
 
 /// One frame of a watch: a length, and a `WatchEvent` in which only the object has an envelope.
-pub fn watch_event(event_type: &str, json: &[u8]) -> Result<Vec<u8>> {
+pub(crate) fn watch_event(event_type: &str, json: &[u8]) -> Result<Vec<u8>> {
     let mut event = Writer::default();
     event.bytes(1, event_type.as_bytes());
     event.bytes(2, &wrapped(&object(json)?));

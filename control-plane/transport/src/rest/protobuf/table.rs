@@ -83,7 +83,7 @@ impl Table {
 
     /// The message of a kind. Clients send `DeleteOptions` under the API version of what they delete, and a
     /// `Status` has the version `v1`.
-    pub fn message_of(&self, api_version: &str, kind: &str) -> Option<&'static str> {
+    pub(crate) fn message_of(&self, api_version: &str, kind: &str) -> Option<&'static str> {
         let is_unversioned = matches!(kind, "DeleteOptions" | "Status");
         let found = self.kinds.iter().find(|row| row[1] == kind && (row[0] == api_version || is_unversioned));
         found.map(|row| row[2])

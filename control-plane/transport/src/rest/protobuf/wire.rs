@@ -14,7 +14,7 @@ pub(super) enum Wire<'a> {
 }
 
 impl<'a> Wire<'a> {
-    pub fn varint(self) -> Result<u64, DecodeError> {
+    pub(crate) fn varint(self) -> Result<u64, DecodeError> {
         match self {
             Self::Varint(value) => Ok(value),
             _ => Err(DecodeError::malformed("expected an integer")),
@@ -59,7 +59,7 @@ impl<'a> Reader<'a> {
         Ok(Some((tag >> 3, value)))
     }
 
-    pub fn varint(&mut self) -> Result<u64, DecodeError> {
+    pub(crate) fn varint(&mut self) -> Result<u64, DecodeError> {
         let mut value = 0;
         for shift in (0..64).step_by(7) {
             let byte = self.take(1)?[0];
@@ -100,7 +100,7 @@ impl Writer {
         encode_varint(value.cast_unsigned(), &mut self.0);
     }
 
-    pub fn double(&mut self, number: u64, value: f64) {
+    pub(crate) fn double(&mut self, number: u64, value: f64) {
         encode_varint((number << 3) | 1, &mut self.0);
         self.0.extend(value.to_le_bytes());
     }
@@ -111,7 +111,7 @@ impl Writer {
     }
 
     /// The caller appends the content.
-    pub fn begin_bytes(&mut self, number: u64, length: usize) {
+    pub(crate) fn begin_bytes(&mut self, number: u64, length: usize) {
         encode_varint((number << 3) | 2, &mut self.0);
         encode_varint(length as u64, &mut self.0);
     }

@@ -35,7 +35,7 @@ impl Encoding {
         Some(decoded.into())
     }
 
-    pub fn encoder(self) -> fn(Bytes) -> Message {
+    pub(crate) fn encoder(self) -> fn(Bytes) -> Message {
         match self {
             Self::Binary => Message::Binary,
             Self::Text => |data| Message::text(String::from_utf8_lossy(&data).into_owned()),

@@ -51,7 +51,7 @@ pub(super) struct Link {
 }
 
 /// The elements of a comma-separated header.
-pub fn elements(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
+pub(crate) fn elements(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
     let values = headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
     values.flat_map(|value| value.split(',')).map(str::trim).filter(|element| !element.is_empty())
 }
@@ -60,7 +60,7 @@ fn offers(headers: &HeaderMap, name: HeaderName, wanted: &str) -> bool {
     elements(headers, name).any(|element| element.eq_ignore_ascii_case(wanted))
 }
 
-pub fn is_websocket(headers: &HeaderMap) -> bool {
+pub(crate) fn is_websocket(headers: &HeaderMap) -> bool {
     offers(headers, UPGRADE, "websocket") && offers(headers, CONNECTION, "upgrade")
 }
 
@@ -161,7 +161,7 @@ impl Upgrade {
 
     /// If a handler has put an upgrade into its response's extensions, sends each frame of the body as one message.
     /// The body keeps the limits and the fair queuing that it has over HTTP.
-    pub fn carry_body(state: &State, mut response: Response) -> Response {
+    pub(crate) fn carry_body(state: &State, mut response: Response) -> Response {
         let Some(upgrade) = response.extensions_mut().remove::<Self>() else { return response };
         upgrade.accept(state, |Link { incoming, outgoing, gone }| async move {
             drop(incoming);

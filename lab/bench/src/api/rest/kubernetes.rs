@@ -47,7 +47,7 @@ pub fn find() -> Result<PathBuf> {
 }
 
 /// Admission needs it for every Pod, and only a controller would create it.
-pub async fn create_default_account(client: &Client) -> Result<()> {
+pub(crate) async fn create_default_account(client: &Client) -> Result<()> {
     let (path, account) = ("/api/v1/namespaces/default/serviceaccounts", r#"{"metadata":{"name":"default"}}"#);
     client.send(0, Method::POST, path, account.to_owned()).await.map(drop).map_err(failed)
 }
@@ -90,7 +90,7 @@ impl Kubernetes {
     }
 
     /// Starts the kube-controller-manager and kube-scheduler that lie next to `program`, without client rate limits.
-    pub fn start_controllers(&mut self, lab: &Namespaces, lab_exe: &Path, program: &Path) -> Result<()> {
+    pub(crate) fn start_controllers(&mut self, lab: &Namespaces, lab_exe: &Path, program: &Path) -> Result<()> {
         let directory = lab.layout().root.join("kube-apiserver");
         let cluster = serde_json::json!({"server": self.context.endpoints[0], "certificate-authority": "ca.crt",
             "tls-server-name": trellis_proto::identity::MEMBER_SERVER_NAME});
@@ -115,7 +115,7 @@ impl Kubernetes {
     }
 
     /// Their PSS together, in megabytes.
-    pub fn controller_memory(&self) -> f64 {
+    pub(crate) fn controller_memory(&self) -> f64 {
         self.controllers.iter().filter_map(|child| pss_of(child.id())).sum()
     }
 

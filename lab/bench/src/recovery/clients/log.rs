@@ -49,7 +49,7 @@ impl Log {
     }
 
     /// Whether the victim had answered the client by then, and its connection had neither failed nor moved.
-    pub fn was_connected(&self, client: Client, at: Instant) -> bool {
+    pub(crate) fn was_connected(&self, client: Client, at: Instant) -> bool {
         let mut earlier = self.of(client).take_while(|event| event.at <= at);
         let is_victims = |event: &Event| event.result == Ok(self.victim);
         earlier.next().is_some_and(is_victims) && (client == Client::HttpNewConnections || earlier.all(is_victims))
@@ -62,7 +62,11 @@ impl Log {
         Some(answer.at - since)
     }
 
-    pub fn results_since(&self, client: Client, since: Instant) -> impl Iterator<Item = &Result<Ipv4Addr, String>> {
+    pub(crate) fn results_since(
+        &self,
+        client: Client,
+        since: Instant,
+    ) -> impl Iterator<Item = &Result<Ipv4Addr, String>> {
         self.of(client).filter(move |event| event.at > since).map(|event| &event.result)
     }
 }

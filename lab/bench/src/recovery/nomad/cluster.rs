@@ -99,7 +99,7 @@ impl<'a> Nomad<'a> {
         Ok(nomad)
     }
 
-    pub fn start_node(&self, node: &Node) -> Result<()> {
+    pub(crate) fn start_node(&self, node: &Node) -> Result<()> {
         self.lab.start(&node.name)?;
         let config = self.write(node, "agent.hcl", &configuration(self.lab.topology(), node, self.heartbeats))?;
         let argv = vec![self.program.clone(), "agent".to_owned(), format!("-config={config}")];
@@ -108,7 +108,7 @@ impl<'a> Nomad<'a> {
     }
 
     /// With short timeouts, a new client can be marked down again before its first heartbeat.
-    pub fn wait_until_stable(&self) -> Result<()> {
+    pub(crate) fn wait_until_stable(&self) -> Result<()> {
         let (mut since, nodes) = (Instant::now(), self.lab.topology().nodes.len());
         wait::until("Nomad's clients stay ready", LIMIT, || {
             // Rarely, so that the requests do not add to the idle memory.
@@ -142,7 +142,7 @@ impl<'a> Nomad<'a> {
         Ok(processes.into_iter().filter(is_nomad).filter_map(memory::pss_of).sum())
     }
 
-    pub fn submit_job(&self) -> Result<()> {
+    pub(crate) fn submit_job(&self) -> Result<()> {
         let server = self.server();
         let (file, address) =
             (self.write(server, "job.hcl", JOB)?, format!("-address=http://{}:{HTTP_PORT}", server.address));
@@ -155,7 +155,7 @@ impl<'a> Nomad<'a> {
     }
 
     /// Returns the node that runs the job's task.
-    pub fn wait_for_task(&self, not_on: Option<&str>) -> Result<String> {
+    pub(crate) fn wait_for_task(&self, not_on: Option<&str>) -> Result<String> {
         wait::until("Nomad's task runs", LIMIT, || {
             let all = self.list::<Allocation>("/v1/job/survivor/allocations").map_err(|error| error.to_string())?;
             let running = all.iter().filter(|a| a.client_status == "running" && a.desired_status == "run");

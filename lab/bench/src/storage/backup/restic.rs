@@ -17,7 +17,7 @@ impl<'a> Restic<'a> {
         Ok(Self { in_volume })
     }
 
-    pub fn create_repository(&self) -> Result<()> {
+    pub(crate) fn create_repository(&self) -> Result<()> {
         self.run("init").map(drop)
     }
 
@@ -27,7 +27,7 @@ impl<'a> Restic<'a> {
     }
 
     /// Returns the seconds that the restore took, without the comparison of its files.
-    pub fn restore_and_remove_repository(&self) -> Result<f64> {
+    pub(crate) fn restore_and_remove_repository(&self) -> Result<f64> {
         let seconds = self.run(&format!("restore latest --target {SCRATCH}/restored"))?;
         (self.in_volume)(&format!("(cd {SCRATCH}/restored; cksum data-*) | cmp - sums; rm -r {SCRATCH}; sync -f ."))?;
         Ok(seconds)

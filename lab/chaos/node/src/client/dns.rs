@@ -27,7 +27,7 @@ pub enum ResolveError {
     NoAddress(String),
 }
 
-pub struct Resolver {
+pub(crate) struct Resolver {
     server: Option<SocketAddr>,
     request: Request,
     /// The candidate that resolved first.

@@ -63,7 +63,7 @@ impl Pool {
     }
 
     /// Goes on with a request that has timed out, until it ends or reaches the hang limit.
-    pub fn keep_waiting(&self, request: impl Future + Send + 'static) {
+    pub(crate) fn keep_waiting(&self, request: impl Future + Send + 'static) {
         *self.overdue.lock() += 1;
         let pool = self.clone();
         tokio::spawn(async move {
@@ -72,11 +72,11 @@ impl Pool {
         });
     }
 
-    pub fn take_closed_count(&self) -> usize {
+    pub(crate) fn take_closed_count(&self) -> usize {
         std::mem::take(&mut *self.closed.lock())
     }
 
-    pub fn is_hanging(&self) -> bool {
+    pub(crate) fn is_hanging(&self) -> bool {
         *self.overdue.lock() > 0
     }
 }

@@ -90,7 +90,7 @@ impl Failure {
     }
 
     /// Whether the application answered, other than to say that it is unavailable.
-    pub fn is_wrong_answer(&self) -> bool {
+    pub(crate) fn is_wrong_answer(&self) -> bool {
         !matches!(
             self,
             Self::NoAnswer(_)

@@ -188,7 +188,7 @@ impl Session {
         reply
     }
 
-    pub async fn keep_alive(&mut self) {
+    pub(crate) async fn keep_alive(&mut self) {
         if let Some(Connection::Rabbit(client)) = &mut self.connection
             && client.heartbeat().await.is_err()
         {

@@ -53,7 +53,7 @@ pub enum Action {
 }
 
 impl Action {
-    pub fn enlarge(&mut self, size: usize) {
+    pub(crate) fn enlarge(&mut self, size: usize) {
         match self {
             Self::Write { value } | Self::Lookup { value } | Self::Delete { value } => value.enlarge(size),
             Self::CompareAndSet { expected, value } => {

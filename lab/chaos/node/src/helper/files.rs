@@ -37,7 +37,7 @@ type Held = BTreeMap<(String, PathBuf), io::Result<File>>;
 pub(super) struct WrittenFiles(Shared<Held>);
 
 impl WrittenFiles {
-    pub fn watch_pod(&self, pod_uid: String, since: i64) -> io::Result<Option<String>> {
+    pub(crate) fn watch_pod(&self, pod_uid: String, since: i64) -> io::Result<Option<String>> {
         let root = |pid: i32| PathBuf::from(format!("/proc/{pid}/root"));
         let (mut known, files) = (containers::running(&pod_uid), self.clone());
         known.iter().try_for_each(|(id, pid)| self.watch(id, &root(*pid), since))?;
@@ -66,7 +66,7 @@ impl WrittenFiles {
     }
 
     /// A file ends with an empty chunk. A container's error comes after its files.
-    pub fn read_lost(&self, running: &BTreeMap<String, i32>) -> io::Result<Option<(String, String)>> {
+    pub(crate) fn read_lost(&self, running: &BTreeMap<String, i32>) -> io::Result<Option<(String, String)>> {
         let mut held = self.0.lock();
         let lost = held.keys().rfind(|(id, _)| !running.contains_key(id)).cloned();
         let Some(((id, path), file)) = lost.and_then(|key| held.remove_entry(&key)) else { return Ok(None) };

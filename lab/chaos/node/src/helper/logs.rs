@@ -47,14 +47,14 @@ impl LogSearch {
     }
 
     /// Treats the lines that exist as read.
-    pub fn skip_to_end(&mut self, directory: &Path) {
+    pub(crate) fn skip_to_end(&mut self, directory: &Path) {
         for LogFile { key, length, .. } in self.files(directory) {
             self.offsets.insert(key, length);
         }
     }
 
     /// `directory` has the Pod's logs, in a subdirectory for each container.
-    pub fn next_match(&mut self, directory: &Path) -> Option<Match> {
+    pub(crate) fn next_match(&mut self, directory: &Path) -> Option<Match> {
         let files = self.files(directory);
         self.offsets.retain(|key, _| files.iter().any(|file| file.key == *key));
         // A file may be rotated away while it is read.

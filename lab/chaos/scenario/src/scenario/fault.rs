@@ -98,7 +98,7 @@ impl Fault {
     }
 
     /// The longest that one occurrence takes, with the wait for its event.
-    pub fn max_time(&self) -> Duration {
+    pub(crate) fn max_time(&self) -> Duration {
         self.duration.max + self.trigger.as_ref().map_or(Duration::ZERO, |trigger| trigger.within + trigger.delay)
     }
 

@@ -68,7 +68,7 @@ impl Source<'_> {
     }
 
     /// The value of an optional field, or the error `why` if it is not valid.
-    pub fn validated<T: Clone>(
+    pub(crate) fn validated<T: Clone>(
         &self,
         field: &Option<Spanned<T>>,
         is_valid: impl FnOnce(&T) -> bool,

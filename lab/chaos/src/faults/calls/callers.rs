@@ -34,7 +34,7 @@ impl Tally {
         total
     }
 
-    pub fn add_to(&self, record: &mut FaultRecord) {
+    pub(crate) fn add_to(&self, record: &mut FaultRecord) {
         let Some(dependency) = &mut record.dependency else { return };
         for (workload, during) in
             self.during.iter().filter(|(_, counts)| counts.sent > 0 || !counts.longest_wait.is_zero())
@@ -47,7 +47,7 @@ impl Tally {
         }
     }
 
-    pub fn contacts(&self, judge: impl Fn(Counts, Counts) -> Option<Contact>) -> Vec<(Workload, Contact)> {
+    pub(crate) fn contacts(&self, judge: impl Fn(Counts, Counts) -> Option<Contact>) -> Vec<(Workload, Contact)> {
         let contact = |(workload, during): (&Option<Workload>, &Counts)| {
             Some((workload.clone()?, judge(*during, self.usual.get(workload).copied().unwrap_or_default())?))
         };
@@ -55,7 +55,7 @@ impl Tally {
     }
 
     /// Leaves out the connections that the test itself opened from these callers.
-    pub fn without_probes(mut self, senders: &[Workload]) -> Self {
+    pub(crate) fn without_probes(mut self, senders: &[Workload]) -> Self {
         for sender in senders {
             self.during.entry(Some(sender.clone())).and_modify(|counts| {
                 counts.sent = counts.sent.saturating_sub(1);
@@ -119,7 +119,7 @@ impl Callers {
     }
 
     /// Takes the counts since the previous call as the callers' usual behavior.
-    pub fn take_baseline(&mut self, cx: &Context<'_>) {
+    pub(crate) fn take_baseline(&mut self, cx: &Context<'_>) {
         self.synchronize(cx);
         for Watched { tally, .. } in &mut self.watched {
             (tally.usual, tally.resets) = (tally.during.clone(), 0);
@@ -129,7 +129,7 @@ impl Callers {
 
     /// Call it before each fault, and after the last. A proxy accepts connections that the server would refuse or
     /// ignore, which would distort other kinds of faults, so new connections then bypass it.
-    pub fn prepare_for(&mut self, cx: &Context<'_>, next: Option<&Action>) {
+    pub(crate) fn prepare_for(&mut self, cx: &Context<'_>, next: Option<&Action>) {
         self.proxies_early = matches!(next, Some(Action::Http { .. }));
         self.synchronize(cx);
     }
@@ -176,14 +176,14 @@ impl Callers {
         self.entry(calls).tally.contacts(stopped).into_iter().map(|(caller, _)| caller).collect()
     }
 
-    pub fn coverage(&mut self, cx: &Context<'_>, calls: &Calls) -> Coverage {
+    pub(crate) fn coverage(&mut self, cx: &Context<'_>, calls: &Calls) -> Coverage {
         if self.synchronized.is_none_or(|at| at.elapsed() >= LOOK_PERIOD) {
             self.synchronize(cx);
         }
         self.entry(calls).coverage.clone()
     }
 
-    pub fn lapses(&mut self, cx: &Context<'_>, calls: &Calls) -> Vec<Lapse> {
+    pub(crate) fn lapses(&mut self, cx: &Context<'_>, calls: &Calls) -> Vec<Lapse> {
         let failures = self.coverage(cx, calls).failures.into_iter();
         let late = self.entry(calls).late.drain(..).map(|target| Lapse { target, reason: Reason::Restarted });
         late.chain(failures.map(|(target, error)| Lapse { target, reason: Reason::Error(error) })).collect()

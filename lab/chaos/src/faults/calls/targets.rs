@@ -58,7 +58,7 @@ impl Calls {
         Self { action: fault.action.clone(), from: fault.from.clone() }
     }
 
-    pub fn is_watched(&self) -> bool {
+    pub(crate) fn is_watched(&self) -> bool {
         self.rule() != Rule::Count || (self.service().is_some() && !self.from.is_empty())
     }
 
@@ -77,11 +77,11 @@ impl Calls {
     }
 
     /// The nodes send the checks' requests.
-    pub fn includes_nodes(&self) -> bool {
+    pub(crate) fn includes_nodes(&self) -> bool {
         self.from.is_empty() && matches!(self.action, Action::Http { .. })
     }
 
-    pub fn label_suffix(&self) -> String {
+    pub(crate) fn label_suffix(&self) -> String {
         let callers: Vec<String> = self.from.iter().map(Caller::to_string).collect();
         if callers.is_empty() { String::new() } else { format!(" from {}", callers.join(", ")) }
     }

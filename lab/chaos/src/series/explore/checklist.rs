@@ -52,7 +52,7 @@ pub(super) struct Item {
 
 impl Item {
     /// Its faults, with durations that suit the scenario's checks.
-    pub fn faults_for(&self, scenario: &Scenario) -> Vec<Table> {
+    pub(crate) fn faults_for(&self, scenario: &Scenario) -> Vec<Table> {
         let mut faults = self.faults.clone();
         if self.strategy.needs_callers() {
             pace::lengthen(&mut faults, scenario);

@@ -111,13 +111,13 @@ impl<'a> Planner<'a> {
         Err(self.refusal("the application has no Ready Pod at which to aim a fault"))
     }
 
-    pub fn omissions(&self) -> Vec<Omission> {
+    pub(crate) fn omissions(&self) -> Vec<Omission> {
         let unplanned = self.omissions.iter().filter(|(choice, _)| !self.planned.contains(choice));
         unplanned.map(|(_, omission)| omission.clone()).collect()
     }
 
     /// The kinds of fault that are not among the `tried` ones, each with the reason.
-    pub fn untried(&self, tried: &BTreeSet<FaultKind>) -> Vec<UntriedKind> {
+    pub(crate) fn untried(&self, tried: &BTreeSet<FaultKind>) -> Vec<UntriedKind> {
         let reason = |kind: FaultKind| {
             if self.planned.iter().any(|(strategy, _)| strategy.kind() == kind) {
                 return "no schedule has injected it";

@@ -98,11 +98,11 @@ impl Strategy {
         }
     }
 
-    pub fn needs_callers(self) -> bool {
+    pub(crate) fn needs_callers(self) -> bool {
         matches!(self, Self::ResetCalls | Self::FailCalls | Self::HangCalls | Self::AbortReplies)
     }
 
-    pub fn destroys_data(self, component: &Component) -> bool {
+    pub(crate) fn destroys_data(self, component: &Component) -> bool {
         match self {
             Self::Corrupt | Self::FailSyncs | Self::Wipe => true,
             Self::RestartPod | Self::KillPod | Self::RollingRestart | Self::Rollout => component.has_volatile_files,
@@ -113,7 +113,7 @@ impl Strategy {
     }
 
     /// No application can be expected to stay available during these.
-    pub fn forces_outage(self) -> bool {
+    pub(crate) fn forces_outage(self) -> bool {
         let stops_all = matches!(
             self,
             Self::BlackoutDuringSync

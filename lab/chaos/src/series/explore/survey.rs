@@ -151,7 +151,7 @@ impl Component {
     }
 
     /// Counts every `emptyDir` of the `protected` workloads as data, also beside a claim.
-    pub fn protect_empty_dirs(&mut self, all: &Objects, protected: &BTreeSet<Workload>) {
+    pub(crate) fn protect_empty_dirs(&mut self, all: &Objects, protected: &BTreeSet<Workload>) {
         let is_at_risk =
             |pod: &&Pod| has_empty_dir(pod) && !belongs_to_test(pod) && protected.contains(&Workload::of(pod));
         for pod in all.pods().filter(is_at_risk) {
@@ -169,21 +169,21 @@ impl Component {
         }
     }
 
-    pub fn uses_host_network(&self, all: &Objects) -> bool {
+    pub(crate) fn uses_host_network(&self, all: &Objects) -> bool {
         objects::ready_pods(all, &self.workload).any(objects::uses_host_network)
     }
 
-    pub fn is_stateless(&self, all: &Objects) -> bool {
+    pub(crate) fn is_stateless(&self, all: &Objects) -> bool {
         !self.has_claims && !objects::ready_pods(all, &self.workload).any(impact::is_database_without_volume)
     }
 
     /// Whether deleting its Pods may delete its only data.
-    pub fn has_volatile_data(&self, all: &Objects) -> bool {
+    pub(crate) fn has_volatile_data(&self, all: &Objects) -> bool {
         self.has_volatile_files || objects::ready_pods(all, &self.workload).any(impact::is_database_without_volume)
     }
 
     /// Whether its Pods can hold any file that their replacements would lack.
-    pub fn has_writable_files(&self, all: &Objects) -> bool {
+    pub(crate) fn has_writable_files(&self, all: &Objects) -> bool {
         let is_sealed = |container: &Container| {
             container.security_context.as_ref().is_some_and(|own| own.read_only_root_filesystem == Some(true))
         };
@@ -194,24 +194,24 @@ impl Component {
     }
 
     /// Whether the replacement of a deleted Pod may start while that still writes to their volume.
-    pub fn shares_volume_with_replacement(&self, all: &Objects) -> bool {
+    pub(crate) fn shares_volume_with_replacement(&self, all: &Objects) -> bool {
         matches!(self.workload.kind.as_str(), "Deployment" | "ReplicaSet")
             && objects::ready_pods(all, &self.workload).any(|pod| Storage::of(pod, None) == Storage::Shared)
     }
 
     /// Whether a rollout stops all old Pods first.
-    pub fn is_recreated(&self, all: &Objects) -> bool {
+    pub(crate) fn is_recreated(&self, all: &Objects) -> bool {
         let owner = all.get::<Deployment>(&self.workload.namespace, &self.workload.name).filter(|_| self.rolls_out);
         let strategy = owner.and_then(|owner| owner.spec.strategy.as_ref()?.type_.as_deref());
         strategy == Some("Recreate")
     }
 
-    pub fn has_stable_names(&self) -> bool {
+    pub(crate) fn has_stable_names(&self) -> bool {
         self.replicas.iter().all(|replica| !replica.target.contains('='))
     }
 
     /// The first replica of each node.
-    pub fn one_per_node(&self) -> Vec<&Replica> {
+    pub(crate) fn one_per_node(&self) -> Vec<&Replica> {
         let mut nodes = BTreeSet::new();
         self.replicas.iter().filter(|replica| nodes.insert(&replica.node)).collect()
     }

@@ -99,7 +99,7 @@ impl Senders {
     }
 
     /// The times at which every node was off or frozen.
-    pub fn blackouts(&self) -> Vec<Range<Seconds>> {
+    pub(crate) fn blackouts(&self) -> Vec<Range<Seconds>> {
         let mut common = Vec::from_iter(Some(0.0..self.end));
         for node in &self.absences {
             let mut narrowed = Vec::new();

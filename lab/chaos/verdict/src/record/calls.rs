@@ -149,7 +149,7 @@ impl CallerRecord {
     }
 
     /// How many times more it sent for each request than usual, or than one if it usually sends none.
-    pub fn amplification(&self) -> Option<f64> {
+    pub(crate) fn amplification(&self) -> Option<f64> {
         Some(self.sent_per_received? / self.usual_sent_per_received.filter(|usual| *usual > 0.0).unwrap_or(1.0))
     }
 }

@@ -83,7 +83,7 @@ impl FaultRecord {
     }
 
     /// Whether it was planned to start during `other`, but started after it.
-    pub fn missed_overlap_with(&self, other: &Self) -> bool {
+    pub(crate) fn missed_overlap_with(&self, other: &Self) -> bool {
         let (Some(start), Some(other_start)) = (self.planned_start, other.planned_start) else { return false };
         (other_start..other_start + other.planned).contains(&start) && self.start > other.span().end
     }

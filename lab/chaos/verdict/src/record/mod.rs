@@ -39,11 +39,11 @@ pub struct Sample {
 
 impl Sample {
     /// Whether it failed with an answer that is not a server error, such as a redirect to a login page.
-    pub fn is_other_answer(&self) -> bool {
+    pub(crate) fn is_other_answer(&self) -> bool {
         self.lacks_values || self.wrong_status.is_some_and(|status| status < 500)
     }
 
-    pub fn overlaps(&self, time: &Range<Seconds>) -> bool {
+    pub(crate) fn overlaps(&self, time: &Range<Seconds>) -> bool {
         self.start + self.latency >= time.start && self.start < time.end
     }
 }

@@ -12,7 +12,7 @@ const MAX_FAULTS: usize = 20;
 
 impl Report {
     /// Call it when the violations name their faults.
-    pub fn link_dependencies(&mut self) {
+    pub(crate) fn link_dependencies(&mut self) {
         for index in 0..self.faults.len() {
             if let Some(dependency) = self.faults[index].dependency.take() {
                 self.faults[index].dependency = Some(DependencyRecord { checks: self.broken_by(index), ..dependency });

@@ -9,7 +9,7 @@ const NAME: &str = "Faults took effect and were undone";
 const MAX_NOTES: usize = 10;
 
 /// A fault without proof is no violation, but it keeps the test from passing.
-pub fn judge_proofs(faults: &[FaultRecord]) -> Outcome {
+pub(crate) fn judge_proofs(faults: &[FaultRecord]) -> Outcome {
     if faults.is_empty() {
         return Outcome::not_run(NAME, "no fault was injected");
     }

@@ -93,7 +93,7 @@ impl Canvas {
         (self.x(from).min(self.width - 2.0), (self.x(until) - self.x(from)).max(2.0))
     }
 
-    pub fn lane(&mut self, label: &str, note: &str, content_height: f64) {
+    pub(crate) fn lane(&mut self, label: &str, note: &str, content_height: f64) {
         let (height, width, label) = (content_height + 2.0 * PADDING, self.width, escape(label));
         (self.top, self.bottom) = (self.bottom + PADDING, self.bottom + height);
         self.labels += &format!(
@@ -103,7 +103,7 @@ impl Canvas {
     }
 
     /// `offset` is from the top of the lane's content.
-    pub fn rect(&mut self, class: &str, time: (Seconds, Seconds), offset: f64, height: f64, title: &str) {
+    pub(crate) fn rect(&mut self, class: &str, time: (Seconds, Seconds), offset: f64, height: f64, title: &str) {
         let ((x, width), y, title) = (self.span(time), self.top + offset, escape(title));
         self.shapes += &format!(
             r#"<rect class="{class}" x="{x:.1}" y="{y:.1}" width="{width:.1}" height="{height:.1}"><title>{title}</title></rect>"#
@@ -117,7 +117,7 @@ impl Canvas {
     }
 
     /// Writes the first of the texts that fits into a bar.
-    pub fn caption(&mut self, time: (Seconds, Seconds), offset: f64, texts: &[&str]) {
+    pub(crate) fn caption(&mut self, time: (Seconds, Seconds), offset: f64, texts: &[&str]) {
         let (x, width) = self.span(time);
         let fits = ((width - 4.0) / CHARACTER_WIDTH) as usize;
         if let Some(text) = texts.iter().find(|text| text.chars().count() <= fits) {

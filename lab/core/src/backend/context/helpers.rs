@@ -44,7 +44,7 @@ use crate::{
 };
 
 /// This variant has a static `/bin/busybox`, which the data clients copy into other images.
-pub const DEFAULT_IMAGE: &str = "docker.io/library/busybox:1.37-musl";
+pub(crate) const DEFAULT_IMAGE: &str = "docker.io/library/busybox:1.37-musl";
 /// The DaemonSet's name.
 pub const NAME: &str = "trellis-chaos-helper";
 /// On the DaemonSet and its Pods. The value differs for each test.
@@ -79,7 +79,7 @@ done"#;
 
 /// The helper Pods of one test.
 #[derive(Debug)]
-pub struct Helpers {
+pub(crate) struct Helpers {
     access: Access,
     image: String,
     nodes: Vec<String>,
@@ -138,7 +138,7 @@ impl Helpers {
     }
 
     /// Fails unless this program can run on every node.
-    pub fn check_nodes(&self) -> Result<()> {
+    pub(crate) fn check_nodes(&self) -> Result<()> {
         for node in self.access.kubectl()?.list::<Node>("", "")? {
             let Some(name) = node.metadata.name.filter(|name| self.nodes.contains(name)) else { continue };
             let info = node.status.and_then(|status| status.node_info).unwrap_or_default();

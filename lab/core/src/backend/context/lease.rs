@@ -66,7 +66,7 @@ impl Holder {
     }
 
     /// Fails if the Lease is gone, or has another holder.
-    pub fn renew(&self) -> Result<()> {
+    pub(crate) fn renew(&self) -> Result<()> {
         let patch = json!([
             {"op": "test", "path": "/spec/holderIdentity", "value": self.identity},
             {"op": "replace", "path": "/spec/renewTime", "value": now()},

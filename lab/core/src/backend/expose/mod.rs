@@ -46,7 +46,7 @@ impl FromStr for Ports {
 }
 
 /// Parses `service/NAME`, with kubectl's other spellings of the kind, or a bare name.
-pub fn parse_service(text: &str) -> Result<String, String> {
+pub(crate) fn parse_service(text: &str) -> Result<String, String> {
     match text.split_once('/').unwrap_or(("service", text)) {
         ("service" | "services" | "svc", name) if !name.is_empty() => Ok(name.to_owned()),
         _ => {

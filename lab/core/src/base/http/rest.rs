@@ -35,7 +35,7 @@ impl Client {
     }
 
     /// One connection, for requests that carry a token.
-    pub async fn connect_without_certificate(ca: &str, endpoint: &str) -> Result<Self, Failure> {
+    pub(crate) async fn connect_without_certificate(ca: &str, endpoint: &str) -> Result<Self, Failure> {
         Ok(Self([connect(&connector(ca, None)?, endpoint).await?].into()))
     }
 

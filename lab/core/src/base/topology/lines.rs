@@ -31,7 +31,7 @@ impl Lines {
         std::iter::once(field).chain(prefixes).find_map(|path| self.0.get(path).copied())
     }
 
-    pub fn of_toml(text: &str) -> Self {
+    pub(crate) fn of_toml(text: &str) -> Self {
         let index = LineIndex::new(text);
         let mut lines = Self::default();
         let Ok(root) = DeTable::parse(text) else { return lines };
@@ -53,7 +53,7 @@ impl Lines {
         lines
     }
 
-    pub fn of_yaml(text: &str) -> Self {
+    pub(crate) fn of_yaml(text: &str) -> Self {
         // libyaml-safer panics on some tags, and on a block scalar without a final newline.
         let text = text.replace('!', "_") + "\n";
         let mut parser = Parser::new();

@@ -99,6 +99,6 @@ fn finalizers_patch(metadata: &ObjectMeta, finalizers: &[&str]) -> Value {
 
 /// A merge patch for the status of this version of the object. A later VolumeAttachment may have the same name.
 #[must_use]
-pub fn status_patch(metadata: &ObjectMeta, status: &Value) -> Value {
+pub(crate) fn status_patch(metadata: &ObjectMeta, status: &Value) -> Value {
     json!({"metadata": {"resourceVersion": metadata.resource_version}, "status": status})
 }

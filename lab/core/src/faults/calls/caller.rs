@@ -74,7 +74,7 @@ impl Caller {
         self.process.alive()
     }
 
-    pub fn take_counts(&self) -> BTreeMap<usize, Counts> {
+    pub(crate) fn take_counts(&self) -> BTreeMap<usize, Counts> {
         self.ledger.take_counts()
     }
 

@@ -79,12 +79,12 @@ impl Ledger {
         }
     }
 
-    pub fn take_counts(&self) -> BTreeMap<usize, Counts> {
+    pub(crate) fn take_counts(&self) -> BTreeMap<usize, Counts> {
         lock(&self.entries).iter_mut().map(|(id, entry)| (*id, std::mem::take(&mut entry.counts))).collect()
     }
 
     /// Whether no fault that has ended still holds a request.
-    pub fn is_drained(&self) -> bool {
+    pub(crate) fn is_drained(&self) -> bool {
         lock(&self.entries).values().all(|entry| entry.active.is_some() || entry.held == 0)
     }
 
@@ -113,7 +113,7 @@ impl Ledger {
     }
 
     /// Records that a non-idempotent request has reached the server.
-    pub fn delivered_write(&self, fingerprint: u64, decision: Option<&Decision>) {
+    pub(crate) fn delivered_write(&self, fingerprint: u64, decision: Option<&Decision>) {
         for (id, entry) in lock(&self.entries).iter_mut() {
             let Some(Active { writes, .. }) = &mut entry.active else { continue };
             let now = Instant::now();
@@ -145,22 +145,22 @@ impl Ledger {
     }
 
     /// Counts a query that has left the Pod.
-    pub fn count_query(&self, name: &str) {
+    pub(crate) fn count_query(&self, name: &str) {
         let selects = |watch: &Watch| matches!(&watch.rule, Rule::Dns(fault) if fault.matches(name, &self.namespace));
         self.add(selects, Counts { sent: 1, ..Counts::default() });
     }
 
     /// Counts one segment, which starts `sent` requests.
-    pub fn count_attempts(&self, destination: SocketAddr, sent: u64) {
+    pub(crate) fn count_attempts(&self, destination: SocketAddr, sent: u64) {
         let selects = |watch: &Watch| watch.rule == Rule::Count && watch.destinations.contains(&destination);
         self.add(selects, Counts { sent, opaque: u64::from(sent == 0), ..Counts::default() });
     }
 
-    pub fn count_reply(&self, source: SocketAddr, reply: Counts) {
+    pub(crate) fn count_reply(&self, source: SocketAddr, reply: Counts) {
         self.add(|watch| watch.rule == Rule::Count && watch.destinations.contains(&source), reply);
     }
 
-    pub fn set_unanswered(&self, port: u16, server: SocketAddr, is_unanswered: bool) {
+    pub(crate) fn set_unanswered(&self, port: u16, server: SocketAddr, is_unanswered: bool) {
         for entry in lock(&self.entries).values_mut().filter(|entry| entry.watch.destinations.contains(&server)) {
             if is_unanswered {
                 entry.unanswered.insert(port)
@@ -171,7 +171,7 @@ impl Ledger {
     }
 
     /// Call it several times a second during a port fault.
-    pub fn time_waits(&self, open: &[Socket]) {
+    pub(crate) fn time_waits(&self, open: &[Socket]) {
         for Entry { watch, counts, unanswered, active, .. } in lock(&self.entries).values_mut() {
             let (Rule::Count, Some(active)) = (&watch.rule, active) else { continue };
             let own = open.iter().filter(|socket| watch.destinations.contains(&socket.peer));
@@ -181,11 +181,11 @@ impl Ledger {
         }
     }
 
-    pub fn count_received(&self, received: u64) {
+    pub(crate) fn count_received(&self, received: u64) {
         self.add(|_| true, Counts { received, ..Counts::default() });
     }
 
-    pub fn count_opaque(&self, destination: SocketAddr) {
+    pub(crate) fn count_opaque(&self, destination: SocketAddr) {
         self.add(|watch| watch.destinations.contains(&destination), Counts { opaque: 1, ..Counts::default() });
     }
 

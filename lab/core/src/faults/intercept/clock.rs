@@ -40,7 +40,7 @@ impl Clock {
         Ok(Self { millis, patch: Patch::new()?, tally: Tally::default() })
     }
 
-    pub fn on_entry(&self, tracee: Tracee, call: &Call) -> Option<OnExit> {
+    pub(crate) fn on_entry(&self, tracee: Tracee, call: &Call) -> Option<OnExit> {
         let [first, second, ..] = call.arguments;
         let is_absolute = second as i32 & libc::TIMER_ABSTIME != 0;
         let reading = |address, per_second| Some(OnExit::ShiftTime(Reading::Struct { address, per_second }));
@@ -66,7 +66,7 @@ impl Clock {
         }
     }
 
-    pub fn shift_reading(&mut self, tracee: Tracee, role: Role, reading: Reading) -> io::Result<()> {
+    pub(crate) fn shift_reading(&mut self, tracee: Tracee, role: Role, reading: Reading) -> io::Result<()> {
         match reading {
             Reading::Struct { address, per_second } => {
                 let time = memory::read(tracee, address, TIMESPEC_WORDS)?;

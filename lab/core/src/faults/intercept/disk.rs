@@ -59,7 +59,7 @@ pub(super) struct SlowSyncs {
 }
 
 impl SlowSyncs {
-    pub fn delay_of(&mut self, access: &Access, role: Role) -> Option<Duration> {
+    pub(crate) fn delay_of(&mut self, access: &Access, role: Role) -> Option<Duration> {
         if !access.syncs() || !self.scope.contains(access, role) {
             return None;
         }
@@ -84,7 +84,7 @@ impl DiskErrors {
     }
 
     /// Causes no new errors from now on. Returns whether every thread that lost writes has had its error.
-    pub fn wind_down(&mut self) -> bool {
+    pub(crate) fn wind_down(&mut self) -> bool {
         self.share = 0;
         self.unsynced.keep(None);
         !self.unsynced.has_unreported_errors()

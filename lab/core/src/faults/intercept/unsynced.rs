@@ -81,11 +81,11 @@ impl Unsynced {
     }
 
     /// Whether the thread has lost writes to the file without getting an error. It is true only once.
-    pub fn take_error(&mut self, thread: i32, file: &OpenFile) -> bool {
+    pub(crate) fn take_error(&mut self, thread: i32, file: &OpenFile) -> bool {
         self.uninformed.remove(&(thread, id(file)))
     }
 
-    pub fn has_unreported_errors(&self) -> bool {
+    pub(crate) fn has_unreported_errors(&self) -> bool {
         !self.uninformed.is_empty()
     }
 }

@@ -73,7 +73,7 @@ impl Patch {
     }
 
     /// Whether the stopped thread would continue in the middle of a jump.
-    pub fn would_break(&self, tracee: Tracee) -> bool {
+    pub(crate) fn would_break(&self, tracee: Tracee) -> bool {
         let (Ok((_, base)), Ok(address)) = (open(tracee.0), tracee.instruction_pointer()) else { return false };
         let offset = address.wrapping_sub(base) as usize;
         self.jumps.iter().any(|(function, _)| (function + 1..function + JUMP_BYTES).contains(&offset))

@@ -115,7 +115,7 @@ impl Shaper {
     }
 
     /// Like [`Shaper::start`]. `passes` sees each selected Ethernet frame first, and may drop it.
-    pub async fn start_filtered(
+    pub(crate) async fn start_filtered(
         interface: &str,
         selected: Vec<Rule>,
         shape: Shape,
@@ -156,7 +156,7 @@ impl Shaper {
         self.shared.packets.load(Ordering::Relaxed)
     }
 
-    pub fn tap_name(&self) -> &str {
+    pub(crate) fn tap_name(&self) -> &str {
         &self.tap_name
     }
 }

@@ -69,7 +69,7 @@ impl Queue {
         Some(packet)
     }
 
-    pub fn into_packets(self) -> impl Iterator<Item = Vec<u8>> {
+    pub(crate) fn into_packets(self) -> impl Iterator<Item = Vec<u8>> {
         self.packets.into_iter().map(|(_, packet)| packet)
     }
 }

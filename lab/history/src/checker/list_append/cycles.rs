@@ -62,7 +62,7 @@ impl<'a> Search<'a> {
         Self { graph, visits: 0, shortest: BTreeMap::new() }
     }
 
-    pub fn find_dependency_cycles(&mut self) {
+    pub(crate) fn find_dependency_cycles(&mut self) {
         use Allowed::{All, NoAdjacentAntiDependencies, Writes, WritesAndReads};
         self.find_class(Anomaly::G0, Writes, Writes);
         self.find_class(Anomaly::G1c, WritesAndReads, WritesAndReads);
@@ -97,7 +97,7 @@ impl<'a> Search<'a> {
     }
 
     /// Real time is an interval order, so a cycle with several such edges implies one with a single one.
-    pub fn find_real_time_cycle(&mut self, operations: &[Operation]) {
+    pub(crate) fn find_real_time_cycle(&mut self, operations: &[Operation]) {
         let graph = self.graph;
         let acknowledged = |node: usize| match operations[node].result {
             Completion::Ok => operations[node].returned,

@@ -27,7 +27,7 @@ pub(super) struct Edge {
 }
 
 impl Edge {
-    pub fn is_anti_dependency(&self) -> bool {
+    pub(crate) fn is_anti_dependency(&self) -> bool {
         matches!(self.reason, Reason::ReadWrite { .. })
     }
 }
@@ -49,7 +49,7 @@ impl Graph {
     }
 
     /// The same graph with the order of each session, which an unanswered transaction ends.
-    pub fn with_sessions(&self, operations: &[Operation]) -> Self {
+    pub(crate) fn with_sessions(&self, operations: &[Operation]) -> Self {
         let mut edges = self.edges.clone();
         let mut latest: HashMap<(u32, u32), usize> = HashMap::new();
         for (to, operation) in operations.iter().enumerate() {
@@ -68,7 +68,7 @@ impl Graph {
         self.offsets.len() - 1
     }
 
-    pub fn outgoing(&self, node: usize) -> &[Edge] {
+    pub(crate) fn outgoing(&self, node: usize) -> &[Edge] {
         &self.edges[self.offsets[node]..self.offsets[node + 1]]
     }
 }

@@ -18,7 +18,7 @@ pub(super) struct Name {
 }
 
 impl Name {
-    pub const FUTURE_READ: Self =
+    pub(crate) const FUTURE_READ: Self =
         Self { anomaly: Anomaly::Internal, base: "future-read", suffix: "", meaning: "read of its own later append" };
 
     pub fn of(anomaly: Anomaly) -> Self {
@@ -41,7 +41,7 @@ impl Name {
         Self { anomaly, base, suffix: "", meaning }
     }
 
-    pub fn of_cycle(cycle: &[Edge]) -> Self {
+    pub(crate) fn of_cycle(cycle: &[Edge]) -> Self {
         let name = Self::of(class_by_dependencies(cycle));
         let has = |reason| cycle.iter().any(|edge| edge.reason == reason);
         if has(Reason::RealTime) {

@@ -12,9 +12,9 @@ use crate::{
     },
 };
 
-pub const FAULT_START: Seconds = 5.0;
-pub const FAULT_END: Seconds = 10.0;
-pub const HEALED: Seconds = 12.0;
+pub(crate) const FAULT_START: Seconds = 5.0;
+pub(crate) const FAULT_END: Seconds = 10.0;
+pub(crate) const HEALED: Seconds = 12.0;
 const STEP: Seconds = 0.5;
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 const INITIAL: [&str; 2] = ["old-1", "old-2"];
@@ -28,16 +28,16 @@ pub struct Request {
 }
 
 impl Request {
-    pub fn in_fault(self) -> bool {
+    pub(crate) fn in_fault(self) -> bool {
         (FAULT_START..FAULT_END).contains(&self.at)
     }
 
-    pub fn after_fault(self) -> bool {
+    pub(crate) fn after_fault(self) -> bool {
         self.at >= FAULT_END
     }
 
     /// From the node that the fault cuts off.
-    pub fn is_cut_off(self) -> bool {
+    pub(crate) fn is_cut_off(self) -> bool {
         self.in_fault() && self.node == "n1"
     }
 }
@@ -62,7 +62,7 @@ pub struct Store {
     pub has_proxy: bool,
 }
 
-pub const CORRECT: Store = Store {
+pub(crate) const CORRECT: Store = Store {
     model: Model::Set,
     rules: Rules {
         settle: 1.0,

@@ -105,7 +105,7 @@ pub(super) struct Audit<'a> {
 }
 
 impl<'a> Audit<'a> {
-    pub fn allow_initial(&mut self, value: &Value<'_>) {
+    pub(crate) fn allow_initial(&mut self, value: &Value<'_>) {
         self.written.extend(Form::of(value));
     }
 

@@ -72,7 +72,7 @@ impl<'a> Entry<'a> {
         Ok(Self { offset, result, function, value, key, process, node, error, index, nanoseconds, other })
     }
 
-    pub fn is_of_nemesis(&self) -> bool {
+    pub(crate) fn is_of_nemesis(&self) -> bool {
         self.process.name() == Some("nemesis")
     }
 }

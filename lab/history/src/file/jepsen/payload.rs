@@ -169,7 +169,7 @@ impl Decoder {
     }
 
     /// In the order of their numbers.
-    pub fn into_symbols(self) -> Vec<String> {
+    pub(crate) fn into_symbols(self) -> Vec<String> {
         let mut symbols: Vec<(String, u64)> = self.symbols.into_iter().collect();
         symbols.sort_by_key(|(_, number)| *number);
         symbols.into_iter().map(|(symbol, _)| symbol).collect()

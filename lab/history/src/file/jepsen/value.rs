@@ -34,7 +34,7 @@ impl Value<'_> {
         }
     }
 
-    pub fn elements(&self) -> Option<&[Self]> {
+    pub(crate) fn elements(&self) -> Option<&[Self]> {
         match self {
             Self::List(elements) | Self::Set(elements) => Some(elements),
             _ => None,

@@ -80,7 +80,7 @@ impl TrashEntry {
     }
 
     /// Makes it the replacement of `target`, which must have none. Returns false if it would have to be copied.
-    pub fn stage_for(&self, target: &Location, owner: &Owner) -> Result<bool, StoreError> {
+    pub(crate) fn stage_for(&self, target: &Location, owner: &Owner) -> Result<bool, StoreError> {
         let _lock = self.lock();
         let image = self.image();
         let has_same_kind = match (&image, target.limit_bytes) {

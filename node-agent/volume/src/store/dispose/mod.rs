@@ -35,7 +35,7 @@ static STUCK: Mutex<Vec<Holder>> = Mutex::new(Vec::new());
 
 /// A new directory for data that is not a volume's yet. Dropping it removes it.
 #[derive(Debug)]
-pub struct Scratch {
+pub(crate) struct Scratch {
     path: PathBuf,
     is_kept: bool,
 }
@@ -87,19 +87,19 @@ impl Drop for Scratch {
 
 impl Holder {
     /// Moves the data that has a pending entry to the trash, and only then deletes the rest.
-    pub fn dispose(self) -> Result<(), StoreError> {
+    pub(crate) fn dispose(self) -> Result<(), StoreError> {
         erase(&self.move_to_trash()?.0)
     }
 
     /// For callers whose outcome does not depend on it.
-    pub fn dispose_or_warn(self) {
+    pub(crate) fn dispose_or_warn(self) {
         if let Err(error) = self.dispose() {
             tracing::warn!(%error, "cannot clear a staging directory");
         }
     }
 
     /// Tries again where data could not be moved to the trash, as on a full disk.
-    pub fn retry_stuck() {
+    pub(crate) fn retry_stuck() {
         let stuck = std::mem::take(&mut *STUCK.lock().unwrap_or_else(PoisonError::into_inner));
         stuck.into_iter().for_each(Self::dispose_or_warn);
     }

@@ -40,7 +40,7 @@ impl Pool {
     }
 
     /// Gives the file a name that is not in use.
-    pub fn move_out(&self, id: u64, parent: BorrowedFd<'_>, name: &[u8]) -> io::Result<()> {
+    pub(crate) fn move_out(&self, id: u64, parent: BorrowedFd<'_>, name: &[u8]) -> io::Result<()> {
         Ok(rustix::fs::renameat_with(&self.directory, id.to_string(), parent, name, RenameFlags::NOREPLACE)?)
     }
 
@@ -51,7 +51,7 @@ impl Pool {
 }
 
 impl PoolFile {
-    pub fn as_file(&self) -> &File {
+    pub(crate) fn as_file(&self) -> &File {
         &self.0
     }
 
@@ -59,7 +59,7 @@ impl PoolFile {
         self.0.write_all_at(data, offset)
     }
 
-    pub fn punch_hole(&self, offset: u64, bytes: u64) -> io::Result<()> {
+    pub(crate) fn punch_hole(&self, offset: u64, bytes: u64) -> io::Result<()> {
         Ok(rustix::fs::fallocate(&self.0, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, offset, bytes)?)
     }
 }

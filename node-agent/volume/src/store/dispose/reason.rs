@@ -46,7 +46,7 @@ impl Disposal {
 
     /// Skips the trash if the volume's own node has the verified result of moving this copy, or still has the data from
     /// which this copy was made. An import, a restore or an abandon since then has given `live` a later revision.
-    pub fn unless_duplicate(self, copy: StaleCopy, live: Option<LiveCopy>) -> Self {
+    pub(crate) fn unless_duplicate(self, copy: StaleCopy, live: Option<LiveCopy>) -> Self {
         let Some(live) = live else { return self };
         let is_source = copy.sent_at == Some(live.revision);
         let is_unused_target = copy.received_at.is_some_and(|received_at| live.revision < received_at);
@@ -55,7 +55,7 @@ impl Disposal {
 
     /// Skips the trash if `failure` shows that the disk has no room even for the entry's record. `announce` then
     /// records the Event.
-    pub fn unless_disk_full(self, failure: &StoreError, announce: impl FnOnce(&TrashRecord)) -> Self {
+    pub(crate) fn unless_disk_full(self, failure: &StoreError, announce: impl FnOnce(&TrashRecord)) -> Self {
         let Some(record) = self.record().filter(|_| failure.is_disk_full()) else { return self };
         announce(record);
         Self(Fate::DiskFull)
@@ -72,9 +72,9 @@ impl Disposal {
 
 #[cfg(test)]
 impl Disposal {
-    pub const TRASH_OFF: Self = Self(Fate::TrashIsOff);
+    pub(crate) const TRASH_OFF: Self = Self(Fate::TrashIsOff);
 
-    pub fn trash() -> Self {
+    pub(crate) fn trash() -> Self {
         Self(Fate::Trash(Box::new(TrashRecord { claim: "data".to_owned(), ..TrashRecord::default() })))
     }
 }

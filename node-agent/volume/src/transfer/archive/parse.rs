@@ -70,7 +70,7 @@ impl<'a> Parser<'a> {
     }
 
     /// The next entry, or `None` at the end. The caller must have read all data of the previous one.
-    pub fn next_entry(&mut self) -> Result<Option<Parsed>, ArchiveError> {
+    pub(crate) fn next_entry(&mut self) -> Result<Option<Parsed>, ArchiveError> {
         let mut records = Records::default();
         loop {
             let block = self.block()?;

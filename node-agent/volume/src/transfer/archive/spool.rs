@@ -45,24 +45,24 @@ impl Spool {
     }
 
     /// Whether a copy of `root` would share its blocks. Call it while the copy is empty.
-    pub fn can_reflink(&self, root: &Path) -> bool {
+    pub(crate) fn can_reflink(&self, root: &Path) -> bool {
         let is_same_device = matches!((root.metadata(), self.index.metadata()), (Ok(a), Ok(b)) if a.dev() == b.dev());
         is_same_device && rustix::fs::ioctl_ficlone(&self.data.file, &self.index).is_ok()
     }
 
     /// How much of the tree all passes have copied or compared.
-    pub fn bytes_read(&self) -> u64 {
+    pub(crate) fn bytes_read(&self) -> u64 {
         self.data.bytes_read
     }
 
     /// How much the next pass must compare even if nothing changes.
-    pub fn unsettled_bytes(&self) -> u64 {
+    pub(crate) fn unsettled_bytes(&self) -> u64 {
         let unsettled = self.precopied.values().filter(|copy| copy.stamp.is_none());
         unsettled.flat_map(|copy| &copy.pieces).map(|piece| piece.extent.bytes).sum()
     }
 
     /// Takes the place of [`Self::precopy`] for reflinks, which only have to wait for dirty pages.
-    pub fn write_back(&mut self, pass: &Pass<'_>, check: Check<'_>) -> Result<(), ArchiveError> {
+    pub(crate) fn write_back(&mut self, pass: &Pass<'_>, check: Check<'_>) -> Result<(), ArchiveError> {
         pass.visit(&mut |found| {
             // The reflink reports the error, if it lasts.
             let _ = trellis_sandbox::page_cache::write_back(&found.file);

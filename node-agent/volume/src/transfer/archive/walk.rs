@@ -111,11 +111,11 @@ impl Node<'_> {
         FileType::from_raw_mode(self.stat.st_mode) == FileType::Directory
     }
 
-    pub fn is_regular_file(&self) -> bool {
+    pub(crate) fn is_regular_file(&self) -> bool {
         FileType::from_raw_mode(self.stat.st_mode) == FileType::RegularFile
     }
 
-    pub fn allocated_bytes(&self) -> u64 {
+    pub(crate) fn allocated_bytes(&self) -> u64 {
         u64::try_from(self.stat.st_blocks).unwrap_or(0) * 512
     }
 
@@ -151,7 +151,7 @@ impl Node<'_> {
     }
 
     /// Checks before it opens: a running Pod could put a device in the file's place, and opening one has effects.
-    pub fn open_while_in_use(&self) -> Result<File, ArchiveError> {
+    pub(crate) fn open_while_in_use(&self) -> Result<File, ArchiveError> {
         let handle = self.open_with(OFlags::PATH)?;
         let path = format!("/proc/self/fd/{}", handle.as_raw_fd());
         open_following(CWD, path.as_str(), OFlags::empty()).map(File::from).map_err(file_error("open", self.path))

@@ -125,7 +125,7 @@ impl Held {
         self.pods.iter().map(|pod| pod.user.clone()).collect()
     }
 
-    pub fn has_frozen_pods(&self) -> bool {
+    pub(crate) fn has_frozen_pods(&self) -> bool {
         self.pods.iter().any(|pod| pod.active_freeze().is_some())
     }
 
@@ -146,7 +146,7 @@ impl Held {
     }
 
     /// A volume without Pods needs no copy.
-    pub fn plan_copy(&mut self, ctx: &Context, plan: &mut Plan) {
+    pub(crate) fn plan_copy(&mut self, ctx: &Context, plan: &mut Plan) {
         if let Some(contents) = self.contents.as_ref().filter(|_| self.needs_copy) {
             self.copy = plan.place(ctx, &contents.root, self.size, self.volume.location.file_system());
         }
@@ -174,7 +174,7 @@ impl Held {
         self.pods.iter().filter_map(|pod| pod.active_freeze()).try_for_each(|freeze| freeze.frozen.check())
     }
 
-    pub fn copy_locally(
+    pub(crate) fn copy_locally(
         mut self: Box<Self>,
         ctx: &Context,
         is_cancelled: &dyn Fn() -> bool,

@@ -242,7 +242,7 @@ impl Capture {
     }
 
     /// Whether a volume still keeps Pods frozen or from starting.
-    pub fn holds_any(&self) -> bool {
+    pub(crate) fn holds_any(&self) -> bool {
         self.entries.iter().any(|entry| entry.held().is_some())
     }
 

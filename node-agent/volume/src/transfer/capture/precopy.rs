@@ -36,7 +36,7 @@ impl Capture {
     }
 
     /// Updates each copy once, and returns how much was read for that.
-    pub async fn pass(&mut self, out: &Sender<impl Message>) -> Result<u64, TransferError> {
+    pub(crate) async fn pass(&mut self, out: &Sender<impl Message>) -> Result<u64, TransferError> {
         let mut total = 0;
         for index in self.smallest_first() {
             let Some(mut held) = self.take_with_copy(index) else { continue };

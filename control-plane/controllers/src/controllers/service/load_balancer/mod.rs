@@ -36,7 +36,7 @@ const COMPONENT: &str = "service-controller";
 
 /// See the module.
 #[derive(Debug, Default)]
-pub struct LoadBalancerController {
+pub(crate) struct LoadBalancerController {
     disabled: bool,
     overwrites: Backoff,
     allocator: Allocator,

@@ -23,7 +23,7 @@ pub(crate) struct Disk<'a> {
 
 impl<'a> Disk<'a> {
     /// Leaves out ephemeral volumes, because a successor gets its own.
-    pub fn all_of(pod: &'a Item<PodSummary>, cache: &'a Cache) -> impl Iterator<Item = Self> {
+    pub(crate) fn all_of(pod: &'a Item<PodSummary>, cache: &'a Cache) -> impl Iterator<Item = Self> {
         pod.object.claims.iter().filter(|claim| !claim.ephemeral).filter_map(move |claim| {
             let node = node_of(pod).and_then(|name| cache.get::<Node>("", name)).map(|node| &**node);
             let volume = &volume_of(cache, cache.get(pod.namespace(), &claim.name)?)?.object;
@@ -44,23 +44,23 @@ impl<'a> Disk<'a> {
         declared.on(self.node.map(|node| &node.object), &self.unique_name(), attachment.map(|item| &item.object))
     }
 
-    pub fn is_used_by(self, pod: &Item<PodSummary>) -> bool {
+    pub(crate) fn is_used_by(self, pod: &Item<PodSummary>) -> bool {
         Disk::all_of(pod, self.cache).any(|other| other.unique_name() == self.unique_name())
     }
 
     /// Whether the node has the volume attached or mounted, as far as the API knows.
-    pub fn is_on(self, node: &Item<Node>) -> bool {
+    pub(crate) fn is_on(self, node: &Item<Node>) -> bool {
         self.attachment(node).is_some() || self.is_in_use(node)
     }
 
     /// Whether the node has unmounted the volume, or the driver has detached it.
-    pub fn is_released_by(self, node: &Item<Node>) -> bool {
+    pub(crate) fn is_released_by(self, node: &Item<Node>) -> bool {
         !self.is_in_use(node) || self.is_detached_from(node)
     }
 
     /// A missing VolumeAttachment alone proves nothing about a mounted volume, because a restore can lose the object,
     /// and one that no attacher holds vanishes without a detach.
-    pub fn is_detached_from(self, node: &Item<Node>) -> bool {
+    pub(crate) fn is_detached_from(self, node: &Item<Node>) -> bool {
         let was_held = detach::was_held(&node.object, &self.unique_name());
         self.attachment(node).is_none() && (was_held || !self.is_in_use(node))
     }

@@ -82,7 +82,7 @@ fn is_ready(node: &Item<Node>) -> bool {
 
 /// See the module.
 #[derive(Debug, Default)]
-pub struct AttachController {
+pub(crate) struct AttachController {
     settings: Settings,
     /// By node and volume: since when this leader has seen the node not Ready and no confirmed Pod of the volume on it.
     unconfirmed_since: HashMap<String, HashMap<String, Instant>>,

@@ -86,13 +86,13 @@ impl<'a> CsiVolume<'a> {
         self.in_use.contains_key(node)
     }
 
-    pub fn pods_on(&self, node: &str) -> impl Iterator<Item = &'a Item<PodSummary>> {
+    pub(crate) fn pods_on(&self, node: &str) -> impl Iterator<Item = &'a Item<PodSummary>> {
         self.pods.iter().filter(move |user| user.node == node).map(|user| user.pod)
     }
 
     /// Whether the VolumeAttachment of a node that uses the volume was deleted, and the attacher has let it go.
     /// `volumesAttached` proves that there was one, and that the attacher held it.
-    pub fn is_detached_from(&self, node: &Item<Node>) -> bool {
+    pub(crate) fn is_detached_from(&self, node: &Item<Node>) -> bool {
         self.has_lost_attachment(node) && detach::was_held(&node.object, self.name)
     }
 
@@ -109,7 +109,7 @@ impl<'a> CsiVolume<'a> {
     }
 
     /// What its driver declares, as far as that holds on this node.
-    pub fn fencing_on(&self, node: &Item<Node>) -> Fencing {
+    pub(crate) fn fencing_on(&self, node: &Item<Node>) -> Fencing {
         let Some(source) = self.objects.first().and_then(|volume| csi::source(&volume.object)) else {
             return Fencing::None;
         };
@@ -119,7 +119,7 @@ impl<'a> CsiVolume<'a> {
     }
 
     /// Warns the Pods whose attachment has failed or is overdue, and requeues for one that is not due yet.
-    pub fn report_failures(&self, plan: &mut Plan, cx: &mut Context<'_>) {
+    pub(crate) fn report_failures(&self, plan: &mut Plan, cx: &mut Context<'_>) {
         for item in self.attachments.iter().filter(|item| is_pending(item)) {
             let VolumeAttachment { metadata, spec, status } = &item.object;
             let age = metadata.creation_timestamp.as_ref().map(|created| cx.now.wall.duration_since(created.0));
@@ -144,7 +144,7 @@ impl<'a> CsiVolume<'a> {
     }
 
     /// Tells the Pods that wait for a lost node why the driver's declaration does not take the volume from it.
-    pub fn report_unproven_detach(&self, node: &Item<Node>, cx: &mut Context<'_>) {
+    pub(crate) fn report_unproven_detach(&self, node: &Item<Node>, cx: &mut Context<'_>) {
         if is_ready(node) || self.fencing_on(node) != Fencing::Unproven || !self.is_single_node() {
             return;
         }

@@ -50,7 +50,7 @@ pub(super) struct Notes {
 }
 
 impl Notes {
-    pub fn add_to(&self, report: &mut NamespaceRestorePlan) {
+    pub(crate) fn add_to(&self, report: &mut NamespaceRestorePlan) {
         for claim in &mut report.claims {
             if let Some(archive) = self.archives.get(&claim.archive) {
                 claim.archive.clone_from(archive);

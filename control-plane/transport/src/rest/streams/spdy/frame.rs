@@ -11,7 +11,7 @@ use bytes::{Buf as _, Bytes, BytesMut};
 use flate2::{Decompress, FlushDecompress};
 
 /// The preset zlib dictionary that the SPDY/3 specification defines for header blocks, and its Adler-32 checksum.
-pub const DICTIONARY: &[u8] = include_bytes!("dictionary.bin");
+pub(crate) const DICTIONARY: &[u8] = include_bytes!("dictionary.bin");
 const DICTIONARY_ID: [u8; 4] = 0xe3c6_a7c2_u32.to_be_bytes();
 
 /// Limit of a control frame's payload, and of a header block after decompression.
@@ -179,7 +179,7 @@ fn text(bytes: &mut &[u8]) -> Result<String, FrameError> {
 
 /// Writes the frames that accept streams. They must be sent in the order in which they are written.
 #[derive(Default)]
-pub struct Replies {
+pub(crate) struct Replies {
     started: bool,
 }
 

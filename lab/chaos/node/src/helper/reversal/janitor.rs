@@ -67,7 +67,7 @@ pub fn start(api: PodApi) {
 }
 
 /// Fails unless this helper can read the records.
-pub fn check_api() -> Result<()> {
+pub(crate) fn check_api() -> Result<()> {
     let outside = || Error::Format { what: "the helper".to_owned(), why: "it is not in a Pod".to_owned() };
     PodApi::of(&HelperPod::current().ok_or_else(outside)?)?.records().map(drop)
 }

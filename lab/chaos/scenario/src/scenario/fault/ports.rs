@@ -27,7 +27,7 @@ pub enum PortScope {
 
 impl PortScope {
     /// Whether both name the same port, as far as the scenario shows.
-    pub fn overlaps(&self, other: &Self) -> bool {
+    pub(crate) fn overlaps(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Service { service, port }, Self::Service { service: other, port: other_port }) => {
                 service == other && (port.is_none() || other_port.is_none() || port == other_port)

@@ -192,7 +192,7 @@ impl Source<'_> {
 }
 
 /// Refuses timed faults that cannot be in effect together.
-pub fn refuse_overlaps(faults: &[Fault]) -> Result<()> {
+pub(crate) fn refuse_overlaps(faults: &[Fault]) -> Result<()> {
     let window = |(index, fault): (usize, &Fault)| match fault.timing {
         Timing::At(at) => Some((index, at..at + fault.max_time())),
         Timing::Random(_) => None,

@@ -33,7 +33,7 @@ const TAP: &str = "tap0";
 /// The link to slirp4netns, from the range reserved for benchmarks: unlikely to be in use near the host.
 const UPLINK: Ipv4Network = network(Ipv4Addr::new(198, 19, 255, 0), 24);
 /// slirp4netns forwards queries for this address to the host's resolver.
-pub const NAMESERVER: Ipv4Addr = Ipv4Addr::new(198, 19, 255, 3);
+pub(crate) const NAMESERVER: Ipv4Addr = Ipv4Addr::new(198, 19, 255, 3);
 const ANY: Ipv4Network = network(Ipv4Addr::UNSPECIFIED, 0);
 /// 0.0.0.0/8 means the host itself to `connect`; link-local addresses include a cloud's metadata service.
 const HOST_LOCAL: [Ipv4Network; 2] = [network(Ipv4Addr::UNSPECIFIED, 8), network(Ipv4Addr::new(169, 254, 0, 0), 16)];

@@ -74,7 +74,7 @@ pub(super) struct Cache {
 
 impl Cache {
     /// Nothing is created before the first download.
-    pub fn from_env() -> Result<Self> {
+    pub(crate) fn from_env() -> Result<Self> {
         let gib = match std::env::var(SIZE_VARIABLE) {
             Ok(text) => text.parse().map_err(|_| {
                 Error::format(format!("{SIZE_VARIABLE}={text:?}"), "expected a whole number of GiB, or 0 for no cache")

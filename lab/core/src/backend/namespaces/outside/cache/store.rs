@@ -77,7 +77,7 @@ impl Store {
         self.dir.join(&content.name)
     }
 
-    pub fn partial_path(&self, content: &Content) -> PathBuf {
+    pub(crate) fn partial_path(&self, content: &Content) -> PathBuf {
         self.path(content).with_extension(PARTIAL)
     }
 
@@ -108,7 +108,7 @@ impl Store {
     }
 
     /// Removes the least recently used files until the rest and all downloads fit.
-    pub fn make_room(&self, wanted_bytes: u64) -> io::Result<()> {
+    pub(crate) fn make_room(&self, wanted_bytes: u64) -> io::Result<()> {
         let _lock = self.lock()?;
         let mut files = self.list()?;
         files.sort_by_key(|file| file.used);
