@@ -20,7 +20,6 @@ mod seal;
 mod signing_request;
 mod successor;
 
-pub(crate) use access::USERS;
 pub use access::{UserSubject, server_names, token_key};
 use seal::ENVELOPE_VERSION;
 pub use seal::{Key, base64, from_base64, hex, open, seal};

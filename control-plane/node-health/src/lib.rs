@@ -29,5 +29,4 @@ pub use expiry::join_delay;
 pub use gossip::{GossipView, Liveness, SharedGossip};
 pub use health::{HealthMonitor, NodeHealth};
 pub use leases::Grant;
-pub(crate) use leases::LeaseTable;
 pub use registry::NodeRegistry;

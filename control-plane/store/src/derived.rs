@@ -14,7 +14,6 @@ pub struct Derived<T> {
     store: Store,
     kinds: Vec<(&'static str, &'static str)>,
     compute: Compute<T>,
-    is_input: fn(&Versioned) -> bool,
     cached: Mutex<Option<(Watcher, Arc<T>)>>,
 }
 
@@ -28,38 +27,22 @@ impl<T> Derived<T> {
     /// Nothing is computed before the first read.
     pub fn new(store: Store, kinds: &[Resource], compute: Compute<T>) -> Self {
         let kinds = kinds.iter().map(|kind| (kind.group(), kind.name())).collect();
-        Self { store, kinds, compute, is_input: |_| true, cached: Mutex::default() }
+        Self { store, kinds, compute, cached: Mutex::default() }
     }
 
-    /// Declares that the value depends only on the objects for which `is_input` holds, so that a change of another
-    /// object does not recompute it.
-    #[must_use]
-    pub(crate) fn depending_on(self, is_input: fn(&Versioned) -> bool) -> Self {
-        Self { is_input, ..self }
-    }
-
-    fn is_current(&self, watcher: &mut Watcher) -> bool {
+    fn is_current(watcher: &mut Watcher) -> bool {
         // The usual case needs no lock on the store: a change is in the topic's log before any reader can see it.
         if !watcher.has_more() {
             return true;
         }
-        while let Ok(batch) = watcher.poll() {
-            if batch.events.is_empty() {
-                return true;
-            }
-            let mut versions = batch.events.iter().flat_map(|event| [&event.old, &event.new]).flatten();
-            if versions.any(|version| (self.is_input)(version)) {
-                break;
-            }
-        }
-        false
+        watcher.poll().is_ok_and(|batch| batch.events.is_empty())
     }
 
     /// The value at the replica's current revision.
     pub fn get(&self) -> Arc<T> {
         let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((watcher, value)) = &mut *cached
-            && self.is_current(watcher)
+            && Self::is_current(watcher)
         {
             return Arc::clone(value);
         }

@@ -42,7 +42,6 @@ mod topic;
 mod watch;
 
 pub use derived::Derived;
-pub(crate) use format::MAX_KEY_BYTES;
 pub use format::{
     Command, CommandDecodeError, Current, Index, Key, LimitExceeded, MAX_OBJECT_BYTES, MAX_REQUEST_ID_BYTES,
     MAX_TRANSACTION_BYTES, MAX_TRANSACTION_OPS, Op, OpError, Outcome, Stored, SysWhen, Versioned, When,
@@ -54,7 +53,6 @@ pub use history::{Event, HistoryLimits};
 pub use index::INDEXED_FIELDS;
 pub use page::{Page, RevisionError};
 pub use requests::Revisions;
-pub(crate) use requests::{MAX_REMEMBERED_REQUESTS, REQUEST_MEMORY_MILLIS};
 pub use state::{FEATURE_LEVEL, FIRST_FEATURE_LEVEL, State};
 pub use system::SysValue;
 pub use topic::{Scope, Topic};

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures::FutureExt;
 
 use super::*;
+use crate::requests::{MAX_REMEMBERED_REQUESTS, REQUEST_MEMORY_MILLIS};
 
 pub(super) fn key(kind: &str, namespace: &str, name: &str) -> Key {
     Key::new("", kind, namespace, name)

@@ -12,7 +12,6 @@ mod structured;
 mod tests;
 
 pub use diff::{merge_diff, strategic_diff};
-pub(crate) use json::MAX_JSON_PATCH_OPERATIONS;
 pub use json::json_patch;
 pub use ownership::{Apply, ApplyError, Conflict, Manager, Ownership};
 pub use strategic::strategic_merge;

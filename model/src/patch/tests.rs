@@ -100,7 +100,7 @@ fn a_json_patch_follows_kubernetes_and_is_bounded() {
 
     let doubling = (0..64).map(|i| json!({"op": "copy", "from": "/a", "path": format!("/a/{i}")})).collect();
     let nesting = (1..200).map(|i| json!({"op": "add", "path": "/n".repeat(i), "value": {}})).collect();
-    let many = vec![json!({"op": "add", "path": "/x", "value": 1}); MAX_JSON_PATCH_OPERATIONS + 1].into();
+    let many = vec![json!({"op": "add", "path": "/x", "value": 1}); super::json::MAX_JSON_PATCH_OPERATIONS + 1].into();
     for patch in [doubling, nesting, many] {
         assert!(matches!(patched(patch), Err(PatchError::TooLarge { .. })));
     }

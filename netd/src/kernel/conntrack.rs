@@ -113,11 +113,6 @@ impl Conntrack {
         Ok(Self { socket: NetlinkSocket::open(SockProtocol::NetlinkNetFilter, 0)? })
     }
 
-    /// All IPv4 connections.
-    pub fn list(&mut self) -> Result<Vec<Tracked>, KernelError> {
-        self.dump(&[])
-    }
-
     /// All connections of one family.
     pub(crate) fn list_of<A: Address>(&mut self) -> Result<Vec<Tracked<A>>, KernelError> {
         self.dump(&[])

@@ -98,10 +98,4 @@ impl ImageError {
         let path = path.into();
         move |source| Self::Io { path, source }
     }
-
-    /// Is trying again later of any use?
-    #[must_use]
-    pub(crate) fn is_temporary(&self) -> bool {
-        matches!(self, Self::Registry { .. } | Self::Refused { .. } | Self::Io { .. } | Self::Digest { .. })
-    }
 }

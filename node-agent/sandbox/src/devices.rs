@@ -210,14 +210,13 @@ mod tests {
         let dir = v2.base.join(format!("trellis-test-devices-{}", std::process::id()));
         std::fs::create_dir(&dir).unwrap();
         let result = attach(&dir, &RULES).map(|()| {
-            let procs = File::options().write(true).open(dir.join("cgroup.procs")).unwrap();
             let (read, write) = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC).unwrap();
-            let script = "for d in null zero full random; do (: < /dev/$d) 2>/dev/null && echo r-$d; \
+            let script = "echo $$ > \"$PROCS\"; for d in null zero full random; do (: < /dev/$d) 2>/dev/null && echo r-$d; \
                           (: > /dev/$d) 2>/dev/null && echo w-$d; done";
             let child = NsCommand::new("/bin/sh", Namespaces::default())
                 .arg("-c")
                 .arg(script)
-                .cgroup_procs(vec![procs])
+                .env("PROCS", dir.join("cgroup.procs"))
                 .stdio(1, write)
                 .spawn()
                 .unwrap();

@@ -1,6 +1,6 @@
 //! Starting a program as the first process of new namespaces, from a process with many threads.
 //!
-//! `clone3` with the namespace flags, then nothing but a few system calls (join cgroups, standard
+//! `clone3` with the namespace flags, then nothing but a few system calls (standard
 //! descriptors, signals) and `execve`: the child touches no lock and allocates nothing, so other
 //! threads of the parent do not matter. The lab starts its nodes' init processes with it.
 
@@ -27,8 +27,7 @@ pub struct Namespaces {
     pub pid: bool,
     /// CLONE_NEWIPC.
     pub ipc: bool,
-    /// CLONE_NEWCGROUP, entered after the cgroups of [`NsCommand::cgroup_procs`] were joined, so
-    /// that those are the namespace's roots.
+    /// CLONE_NEWCGROUP, with the parent's cgroups as the namespace's roots.
     pub cgroup: bool,
 }
 
@@ -61,7 +60,6 @@ pub struct NsCommand {
     env: Vec<CString>,
     namespaces: Namespaces,
     stdio: [Option<OwnedFd>; 3],
-    cgroup_procs: Vec<File>,
     parent_death_signal: Option<i32>,
     error: Option<io::Error>,
 }
@@ -84,7 +82,6 @@ impl NsCommand {
             env: Vec::new(),
             namespaces,
             stdio: [None, None, None],
-            cgroup_procs: Vec::new(),
             parent_death_signal: None,
             error: None,
             program: program.clone(),
@@ -127,13 +124,6 @@ impl NsCommand {
         self
     }
 
-    /// `cgroup.procs` files, open for writing, of the cgroups that the child joins first.
-    #[must_use]
-    pub(crate) fn cgroup_procs(mut self, files: Vec<File>) -> Self {
-        self.cgroup_procs = files;
-        self
-    }
-
     /// The signal that the child gets when the thread that spawned it ends.
     #[must_use]
     pub fn parent_death_signal(mut self, signal: i32) -> Self {
@@ -144,7 +134,7 @@ impl NsCommand {
     /// Starts it; returns when the program is executing.
     ///
     /// # Errors
-    /// When namespaces, cgroups or the program refuse.
+    /// When namespaces or the program refuse.
     pub fn spawn(mut self) -> Result<NsChild, SandboxError> {
         let name = self.program.display().to_string();
         let error = |e: io::Error| SandboxError::new("start in new namespaces", &name, e);
@@ -244,9 +234,6 @@ unsafe fn child(command: &NsCommand, plan: &Plan) -> ! {
                 libc::_exit(127);
             }
         };
-        for procs in &command.cgroup_procs {
-            check(libc::write(procs.as_raw_fd(), b"0".as_ptr().cast(), 1) as libc::c_long);
-        }
         if command.namespaces.cgroup {
             check(libc::c_long::from(libc::unshare(libc::CLONE_NEWCGROUP)));
         }

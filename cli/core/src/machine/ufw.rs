@@ -7,7 +7,7 @@ use std::fs;
 use ipnetwork::{IpNetwork, Ipv4Network};
 use trellis_model::dual_stack::IpFamily;
 
-use super::networks::{Network, anyone};
+use super::networks::Network;
 use super::ports::Needed;
 
 /// netd's DNS server, to which the cluster's DNS address is redirected.
@@ -84,12 +84,7 @@ impl Ufw {
         })
     }
 
-    /// `pods` is the Pod CIDR.
-    pub fn missing(&self, ports: &[Needed], pods: Ipv4Network) -> Vec<Missing> {
-        self.missing_for(ports, pods.into(), &[anyone(IpFamily::V4)])
-    }
-
-    /// `sources` must reach the Pods.
+    /// `pods` is the Pod CIDR, which `sources` must reach.
     pub(super) fn missing_for(&self, ports: &[Needed], pods: IpNetwork, sources: &[IpNetwork]) -> Vec<Missing> {
         let mut missing = Vec::new();
         let mut require = |flows: &[Flow], traffic, rule: String| {
@@ -211,7 +206,10 @@ mod tests {
         let rules: Vec<String> = rules.iter().map(|rule| format!("### tuple ### {rule}\n")).collect();
         let ufw = Ufw::parse(&format!("ENABLED=yes\n{settings}"), &rules.concat()).unwrap();
         let ports = super::super::ports::needed(&[Role::Worker]);
-        ufw.missing(&ports, "10.244.0.0/16".parse().unwrap()).into_iter().map(|missing| missing.command).collect()
+        ufw.missing_for(&ports, "10.244.0.0/16".parse().unwrap(), &[crate::machine::networks::anyone(IpFamily::V4)])
+            .into_iter()
+            .map(|missing| missing.command)
+            .collect()
     }
 
     #[test]

@@ -215,7 +215,7 @@ impl Controller for SchedulerController {
 }
 
 impl SchedulerController {
-    /// The state machine, for tests and metrics.
+    #[cfg(test)]
     pub fn scheduler(&self) -> &Scheduler {
         &self.scheduler
     }

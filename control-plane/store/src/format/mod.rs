@@ -11,7 +11,6 @@ mod outcome;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use command::MAX_KEY_BYTES;
 pub use command::{
     Command, CommandDecodeError, LimitExceeded, MAX_OBJECT_BYTES, MAX_REQUEST_ID_BYTES, MAX_TRANSACTION_BYTES,
     MAX_TRANSACTION_OPS, Op, SysWhen, When,

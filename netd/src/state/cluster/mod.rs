@@ -538,11 +538,6 @@ impl Cluster {
     ///
     /// While the control plane answers (`api_is_fresh`), a Node whose lease is alive keeps its
     /// route although gossip holds it for dead: its netd may be restarting, its Pods are there.
-    pub(crate) fn node_routes(&self, own: &str, view: &View, api_is_fresh: bool) -> BTreeMap<Ipv4Network, Hop> {
-        self.node_routes_of::<Ipv4Addr>(own, view, api_is_fresh)
-    }
-
-    /// As [`Self::node_routes`], in either family.
     pub(crate) fn node_routes_of<A: Address>(
         &self,
         own: &str,

@@ -33,7 +33,7 @@ fn member(name: &str, cidr: &str, ip: &str, liveness: Liveness) -> MemberView {
 fn routes(cluster: &Cluster, members: Vec<MemberView>, fresh: bool) -> Vec<String> {
     let view = View { members, healthy: true };
     cluster
-        .node_routes("n1", &view, fresh)
+        .node_routes_of::<Ipv4Addr>("n1", &view, fresh)
         .into_iter()
         .map(|(cidr, hop)| match hop {
             Hop::Node(ip) => format!("{cidr} via {ip}"),

@@ -18,8 +18,6 @@ use std::collections::{BTreeMap, HashSet};
 use std::fmt;
 use std::net::Ipv4Addr;
 
-use ipnetwork::Ipv4Network;
-
 use crate::kernel::family::{Address, derive_default};
 use crate::kernel::rtnl::{ROUTE_PROTOCOL, Route, Target};
 use crate::state::cluster::Hop;
@@ -107,16 +105,6 @@ fn unreachable<A: Address>(destination: A::Network, metric: u32) -> Route<A> {
     Route { destination, target: Target::Unreachable, source: None, metric, protocol: ROUTE_PROTOCOL }
 }
 
-/// The nodes with a direct hop that are not on-link. A router in between would not know where to send Pod packets.
-pub(crate) fn off_link(desired: &DesiredRoutes, actual: &ActualRoutes) -> BTreeMap<Ipv4Network, Ipv4Addr> {
-    let on_link = OnLink::new(actual.underlay, &actual.routes);
-    let nodes = desired.routes.iter().filter_map(|(cidr, hop)| match hop {
-        Hop::Node(address) if !on_link.contains(*address) => Some((*cidr, *address)),
-        _ => None,
-    });
-    nodes.collect()
-}
-
 /// None: not possible now (the interface is not there yet).
 fn resolve<A: Address>(
     destination: A::Network,
@@ -155,6 +143,8 @@ fn resolve<A: Address>(
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use ipnetwork::Ipv4Network;
+
     use super::*;
     use proptest::prelude::*;
 
@@ -251,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_of_another_network_is_named_and_its_pods_are_unreachable() {
+    fn the_pods_of_a_node_of_another_network_are_unreachable() {
         let actual = kernel();
         let [near, far]: [Ipv4Network; 2] = ["10.244.2.0/24", "10.244.3.0/24"].map(|text| text.parse().unwrap());
         let [on_link, elsewhere]: [Ipv4Addr; 2] = ["172.30.0.12", "172.31.0.13"].map(|text| text.parse().unwrap());
@@ -259,7 +249,6 @@ mod tests {
             routes: BTreeMap::from([(near, Hop::Node(on_link)), (far, Hop::Node(elsewhere))]),
             ..DesiredRoutes::default()
         };
-        assert_eq!(off_link(&desired, &actual), BTreeMap::from([(far, elsewhere)]));
         let steps = |actual: &ActualRoutes| -> Vec<String> {
             let steps = plan(&desired, actual);
             // The last resorts come last.
@@ -271,7 +260,7 @@ mod tests {
         );
         // Before the own address is known, nobody is judged.
         let unknown = ActualRoutes { underlay: None, ..actual };
-        assert!(off_link(&desired, &unknown).is_empty() && steps(&unknown).is_empty());
+        assert!(steps(&unknown).is_empty());
         assert_eq!(plan(&desired, &unknown).len(), 2, "but what is for Pods goes nowhere else");
     }
 }

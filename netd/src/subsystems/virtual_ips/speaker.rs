@@ -38,12 +38,7 @@ struct Shared {
 }
 
 impl Speaker {
-    /// Opens no socket until the cluster has a virtual IP.
-    pub async fn start(candidacies: watch::Receiver<Candidacies>) -> io::Result<Self> {
-        Self::start_with(candidacies, BTreeMap::new()).await
-    }
-
-    /// Continues where [`Self::pause`] left off.
+    /// Continues where [`Self::pause`] left off. Opens no socket until the cluster has a virtual IP.
     pub(crate) async fn resume(candidacies: watch::Receiver<Candidacies>, file: &Path) -> io::Result<Self> {
         let saved = std::fs::read(file).and_then(|bytes| std::fs::remove_file(file).map(|()| bytes));
         Self::start_with(candidacies, serde_json::from_slice(&saved.unwrap_or_default()).unwrap_or_default()).await

@@ -281,14 +281,6 @@ impl Client {
         self.done(&Request::SignalExec { exec_id, signal }, "signal_exec")
     }
 
-    /// Reopens a container's log by its path.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
-    pub(crate) fn reopen_logs(&mut self, id: &str) -> Result<(), ClientError> {
-        self.done(&Request::ReopenLogs { id: id.to_owned() }, "reopen_logs")
-    }
-
     /// Arms, renews or disarms the stop deadline.
     ///
     /// # Errors

@@ -21,7 +21,6 @@ pub mod volumes;
 
 use super::event::{Event, Note};
 pub use crate::context::Context;
-pub(crate) use crate::context::STARTS_AT_ONCE;
 use crate::{
     api,
     runtime::{

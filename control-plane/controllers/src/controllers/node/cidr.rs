@@ -97,7 +97,7 @@ pub(crate) struct CidrAllocator {
 }
 
 impl CidrAllocator {
-    /// An allocator over these ranges.
+    #[cfg(test)]
     pub fn new(ranges: Vec<PodRange>) -> Self {
         Self { ranges, ..Self::default() }
     }

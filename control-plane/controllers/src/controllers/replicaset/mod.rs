@@ -20,7 +20,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub(crate) use controller::{ReplicaSetController, Replicated, ReplicationManager, Replicator};
+pub(crate) use controller::{ReplicaSetController, Replicated, ReplicationManager};
 use k8s_openapi::api::apps::v1::ReplicaSet;
 use k8s_openapi::api::core::v1::{Pod, Toleration};
 use trellis_model::Typed as _;

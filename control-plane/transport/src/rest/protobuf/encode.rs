@@ -26,7 +26,7 @@ pub(crate) enum EncodeError {
 type Result<T> = std::result::Result<T, EncodeError>;
 
 /// A whole body, from JSON with `apiVersion` and `kind`.
-pub fn object(json: &[u8]) -> Result<Vec<u8>> {
+pub(crate) fn object(json: &[u8]) -> Result<Vec<u8>> {
     let object = serde_json::from_slice(json)?;
     let content = content(&object)?;
     Ok([envelope(&object, content.len()), content].concat())

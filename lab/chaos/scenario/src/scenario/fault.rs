@@ -22,12 +22,12 @@ use toml::{
 };
 use trellis_lab_model::fault::FaultKind;
 
+pub(crate) use self::targets::refuse_overlaps;
 pub use self::{
     action::{Action, FaultCommands, ImageChange, Load},
     calls::Caller,
     partition::{Layout, PartitionShape},
     ports::{PortName, PortScope, ServiceName},
-    targets::refuse_overlaps,
     trigger::{Event, Trigger, log_regex},
 };
 use self::{calls::CallerFields, kinds::Common, reader::Reader, targets::Written, trigger::TriggerTable};

@@ -26,12 +26,12 @@ use serde::{Deserialize, Serialize};
 pub use trellis_lab_history::result as data;
 pub use trellis_lab_model::printable;
 
+pub(crate) use self::proofs::judge_proofs;
 pub use self::{
     calls::{Coverage, Edge},
     finding::Finding,
     html::render as render_page,
     kills::write_flags,
-    proofs::judge_proofs,
 };
 use super::{
     history::{Leadership, PodRecord},
