@@ -202,7 +202,7 @@ test-vm-hosts: ## Install on two emulated Debian 13 VMs with Docker, NetworkMana
 	@$(MAKE) --no-print-directory dist-static ARCH= PROFILE=dev
 	@$(ROOT) packaging/vm/hosts $$(ls -td $(TARGET)/dist/trellis-*-x86_64-linux/ | head -1)
 
-test-vm-chaos: ## Run the README's block for VMs on four emulated ones, with the users' box and a static release
+test-vm-chaos: ## Run the README's block for VMs on three emulated ones, with the users' box and a static release
 	@scripts/need vm
 	@test -e $(TARGET)/box/libvirt.box || $(MAKE) --no-print-directory box ARCH=
 	@test -n "$$TRELLIS_DIST" || $(MAKE) --no-print-directory dist-static ARCH= PROFILE=release

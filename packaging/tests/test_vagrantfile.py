@@ -223,6 +223,12 @@ class Up(unittest.TestCase):
         self.assertEqual(self.up(["a", "b"], [[node("b")]], topology, halted=["c"]), (0, ["Checking the nodes", "Ready: b"]))
         self.assertEqual(self.up([], [None]), (0, []))
 
+    def test_it_fails_while_a_member_does_not_vote(self):
+        for state, reason in ("learner", "n2 has no vote yet"), ("lagging", "n2 is copying the log"):
+            code, lines = self.up(["n1", "n2"], [[node("n1"), node("n2")]], **{state: ["n2"]})
+            self.assertEqual(code, 1)
+            self.assertIn(f"Not every member votes after 120 s: {reason}.", lines[-1])
+
     def enrol(self, name, **nodes):
         """Returns the commands that ran on the VMs."""
         self.assertEqual(self.up([name], [[node(name)]], **nodes), (0, ["Checking the nodes", f"Ready: {name}"]))
