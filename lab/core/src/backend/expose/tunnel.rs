@@ -2,7 +2,7 @@
 
 use std::{
     fs::File,
-    io::{self, Write},
+    io::{self, Read, Write},
     net::{Shutdown, SocketAddr},
     os::fd::AsFd,
     thread,
@@ -26,10 +26,15 @@ pub fn main(address: SocketAddr) -> Result<()> {
         let mut to_server = server.try_clone()?;
         thread::spawn(move || {
             // An error ends the other direction too.
-            let _ = io::copy(&mut io::stdin(), &mut to_server);
+            let _ = copy(&mut io::stdin(), &mut to_server);
             let _ = to_server.shutdown(Shutdown::Write);
         });
-        io::copy(&mut server, &mut output).map(drop)
+        copy(&mut server, &mut output)
     };
     run().map_err(Error::io(format!("connect to {address}")))
+}
+
+/// With the concrete types, `io::copy` would use `splice`, which locks sshd's pipe while it waits for the socket.
+fn copy(from: &mut dyn Read, to: &mut dyn Write) -> io::Result<()> {
+    io::copy(from, to).map(drop)
 }

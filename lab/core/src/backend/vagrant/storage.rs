@@ -74,7 +74,7 @@ impl Vagrant {
         // Only a node with a directory can have disks attached.
         files::create_private(&self.layout.node(node).root)?;
         let name = format!("trellis-{}.service", plugin::DAEMON);
-        if self.as_root(node, &format!("systemctl is-active {name}")).is_ok() {
+        if self.as_root(node, &format!("systemctl is-enabled {name} && systemctl start --no-block {name}")).is_ok() {
             return Ok(());
         }
         self.check_nbd(node)?;

@@ -20,7 +20,7 @@ use super::{Helper, find_program, relay};
 use crate::{
     Error, Result,
     backend::{
-        Backend, Namespaces,
+        Namespaces,
         to_host::{ServicePort, service_objects},
     },
     base::{http, layout::Outbound},
