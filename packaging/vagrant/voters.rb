@@ -10,7 +10,8 @@ module Trellis
     def wait(wait, members)
       while (reason = pending(members.wait_for_quorum(wait)))
         if wait.expired?
-          raise Refused, "Not every member votes after #{wait.limit} s: #{reason}. The VMs keep running; `vagrant up` waits again."
+          raise Refused, "Not every member votes after #{wait.limit} s: #{reason}. " \
+                         "The VMs keep running; `vagrant up` waits again."
         end
         wait.pause("the members to vote (#{reason})")
       end
@@ -19,7 +20,9 @@ module Trellis
     private
 
     def pending(machine)
-      list = Guest.capture(machine, "#{Guest.cli} cluster members -o json") or return "the control plane does not answer"
+      list = Guest.capture(machine, "#{Guest.cli} cluster members -o json")
+      return "the control plane does not answer" unless list
+
       members = JSON.parse(list)["members"].to_h { |member| [member["name"], member] }
       learner = @names.find { |name| members.dig(name, "role").nil? || members.dig(name, "role") == "learner" }
       return "#{learner} has no vote yet" if learner

@@ -143,7 +143,7 @@ class World
   def administer(cluster, command)
     case command
     when /cluster status/ then ""
-    when /cluster members/ then JSON.generate(members: cluster.voters.keys.map { |name| { name:, role: "follower", matchedLogIndex: 1 } })
+    when /cluster members/ then JSON.generate(members: cluster.voters.keys.map { |name| member_object(name) })
     when /token create/ then "trellis.v1.#{cluster.id}"
     when /cluster remove (\S+)/ then cluster.voters.delete(Regexp.last_match(1))
     when /delete node (\S+)/ then cluster.nodes.delete(Regexp.last_match(1))
@@ -151,6 +151,8 @@ class World
     else raise "the model lacks `#{command}`"
     end
   end
+
+  def member_object(name) = { name:, role: "follower", matchedLogIndex: 1 }
 
   def node_object(name, vm)
     conditions = [{ type: "Ready", status: ready?(vm) ? "True" : "Unknown" }]
