@@ -29,6 +29,8 @@ fn neighbor(pair: &Pair) -> Netns {
     let path = format!("/proc/{}/fd/{}", std::process::id(), fd.as_raw_fd());
     run(&pair.n2.netns, "ip link add link eth0 name guest type macvlan");
     run(&pair.n2.netns, &format!("ip link set guest netns {path}"));
+    // n1 would redirect it to n2, which a macvlan cannot reach directly.
+    set_sysctl(&neighbor, "guest/accept_redirects", "0");
     run(&neighbor, "ip link set guest up");
     run(&neighbor, &format!("ip address add {NEIGHBOR}/64 dev guest nodad"));
     run(&neighbor, "ip route add 2001:db8:1::/64 via 2001:db8:2::1");
