@@ -243,7 +243,11 @@ fn load_balancers_of_different_families_share_a_port() {
     let mut sim = cluster();
     add_service(&mut sim, "four", json!({"type": "LoadBalancer", "ipFamilies": ["IPv4"]}));
     add_service(&mut sim, "six", json!({"type": "LoadBalancer", "ipFamilies": ["IPv6"]}));
-    add_service(&mut sim, "third", json!({"type": "LoadBalancer", "ipFamilyPolicy": "RequireDualStack"}));
+    let spec = json!({"type": "LoadBalancer", "ipFamilyPolicy": "RequireDualStack", "ports": [{"port": 80}]});
+    let metadata = json!({"namespace": "default", "name": "third"});
+    sim.apply(json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec}));
+    // Not `converge`: each new leader reports the conflict again.
+    sim.run();
     assert_eq!(ingress(&sim, "four"), ["192.0.2.0", "192.0.2.1", "192.0.2.2"]);
     assert_eq!(ingress(&sim, "six"), ["2001:db8::10", "2001:db8::11"]);
     assert!(ingress(&sim, "third").is_empty());
@@ -253,7 +257,7 @@ fn load_balancers_of_different_families_share_a_port() {
         spec.ip_family_policy = Some("RequireDualStack".into());
         spec.ip_families = Some(vec!["IPv4".into(), "IPv6".into()]);
     });
-    sim.converge();
+    sim.run();
     assert_eq!(ingress(&sim, "six"), ["2001:db8::10", "2001:db8::11"], "an edit takes no other Service's port");
     assert!(ingress(&sim, "four").is_empty());
 }
