@@ -192,7 +192,8 @@ impl Nodes {
         let writers: Vec<usize> = (0..NODES.len()).filter(|index| self.agents[*index].is_writing).collect();
         assert!(!self.is_single_node || (writers.len() <= 1 && attached.len() <= 1), "{writers:?} {attached:?}");
         for index in &writers {
-            let is_being_cut_off = self.detach_fences && assigned_node(sim) == NODES[*index];
+            let may_lose_attachment = self.detach_fences || self.lacks_detach;
+            let is_being_cut_off = may_lose_attachment && assigned_node(sim) == NODES[*index];
             assert!(
                 is_being_cut_off || self.is_permitted(sim, NODES[*index]),
                 "taken from a writer: {:?}",

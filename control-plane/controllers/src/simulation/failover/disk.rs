@@ -71,7 +71,8 @@ impl Mount {
     /// Returns whether a Pod can start.
     pub fn mount(&mut self, cache: &Cache, node: &str) -> bool {
         let mut assignments = cache.all::<PersistentVolume>().filter_map(|volume| Assignment::of(&volume.object));
-        if self.through.is_none() && assignments.any(|assignment| assignment.node == node) {
+        let is_detaching = cache.all::<VolumeAttachment>().any(|attachment| attachment.deleting());
+        if self.through.is_none() && !is_detaching && assignments.any(|assignment| assignment.node == node) {
             self.through = connection(cache, node).map(str::to_owned);
             self.is_recorded |= self.through.is_some();
         }

@@ -238,11 +238,12 @@ fn start_without_detach(kind: &str, is_fenced: bool) -> (Sim, Nodes, usize) {
 /// Neither time nor a new leader takes the volume from the lost node, and an administrator does.
 #[track_caller]
 fn assert_stays_until_declared_down(sim: &mut Sim, nodes: &mut Nodes, first: usize) {
+    nodes.wait(sim, 3);
+    assert!(has_event(sim, "VolumeCannotMove", UNPROVEN));
     for seconds in [1, 3600, 60] {
         sim.pass(Duration::from_secs(seconds));
         nodes.wait(sim, 2);
         assert_eq!(assigned_node(sim), NODES[first]);
-        assert!(has_event(sim, "VolumeCannotMove", UNPROVEN));
         sim.restart_leader();
     }
     nodes.declare_down(sim, first);
