@@ -327,7 +327,9 @@ fn address_message<N: Network>(index: u32, network: N) -> AddressMessage {
     let mut message = AddressMessage::default();
     message.header.family = N::Address::FAMILY.into();
     message.header.prefix_len = network.prefix();
-    message.header.scope = AddressScope::Universe;
+    // A global address on `lo` would become the source of the node's traffic on interfaces that have none.
+    let is_ipv4_gateway = !N::Address::IS_IPV6 && index == LOOPBACK_INDEX;
+    message.header.scope = if is_ipv4_gateway { AddressScope::Link } else { AddressScope::Universe };
     message.header.index = index;
     message.attributes =
         vec![AddressAttribute::Local(network.ip().into()), AddressAttribute::Address(network.ip().into())];

@@ -141,6 +141,14 @@ impl Twins {
         }
     }
 
+    /// The one allowed difference: as under kube-proxy, another program's translated connection is masqueraded if its
+    /// mark has the bit 0x4000. It must still pass.
+    fn may_be_masqueraded(&self, flow: &Flow) -> bool {
+        let mut features = self.plan.installations.iter().map(|installation| installation.feature);
+        flow.topic == Topic::Published
+            && features.any(|feature| matches!(feature, Feature::Marks(mark) if mark & 0x4000 != 0))
+    }
+
     fn compare(&self, moment: Moment, installed: Stage, tally: &mut Tally) {
         let flows: Vec<&Flow> = self.plan.flows.iter().filter(|flow| flow.stage <= installed).collect();
         let before = probe::all(&self.baseline, &flows, |_| BASELINE_LIMIT);
@@ -155,7 +163,8 @@ impl Twins {
         for ((flow, before), after) in flows.into_iter().zip(before).zip(after) {
             assert!(flow.topic != Topic::Forbidden || before.is_none(), "the owner's rule has no effect: {flow}");
             tally.applied.entry((flow.topic, moment)).or_default()[usize::from(flow.dial.is_ipv6())] += 1;
-            if before != after {
+            let is_same = if self.may_be_masqueraded(flow) { after.is_some() } else { before == after };
+            if !is_same {
                 let seed = self.plan.seed;
                 tally.failures.push(format!("seed {seed}, {moment:?}: {flow}: {before:?} became {after:?}"));
             }

@@ -28,8 +28,8 @@ pub type Addresses = [IpAddr; 2];
 pub const FORBIDDEN_PORT: u16 = 9999;
 /// Ports that mean something on a node, and nothing on another machine.
 const NOTABLE_PORTS: [u16; 8] = [53, 80, 443, 4789, 7946, 7947, 30080, 51820];
-/// Those of Tailscale, wg-quick, Mullvad and kube-proxy.
-const MARKS: [u32; 5] = [0x40000, 0x80000, 0xca6c, 0x6d6f_6c65, 0x4000];
+/// Those of wg-quick, Tailscale, Mullvad and kube-proxy.
+const MARKS: [u32; 5] = [0xca6c, 0x40000, 0x80000, 0x6d6f_6c65, 0x4000];
 
 fn addresses(ipv4: &str, ipv6: &str) -> Addresses {
     [ipv4.parse().unwrap(), ipv6.parse().unwrap()]
@@ -201,7 +201,8 @@ impl Plan {
         let routes_late = seed.is_multiple_of(2);
         let lan_is_bridge = if is_complete { !routes_late } else { rng.random() };
         let mut features = Feature::available();
-        features.extend([Feature::DockerPolicy, Feature::Marks(*MARKS.choose(&mut rng).unwrap())]);
+        let mark = MARKS[usize::try_from(seed).unwrap() % MARKS.len()];
+        features.extend([Feature::DockerPolicy, Feature::Marks(mark)]);
         features.retain(|feature| lan_is_bridge || *feature != Feature::LanGuest);
         features.retain(|_| is_complete || rng.random_bool(0.6));
         features.shuffle(&mut rng);
