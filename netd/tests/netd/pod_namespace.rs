@@ -1,12 +1,16 @@
 //! What a Pod changes in its own network namespace stays as the Pod left it.
 
+use std::io::ErrorKind;
+use std::net::{IpAddr, Ipv4Addr};
+
 use trellis_netd::engine::Event;
 use trellis_netd::subsystems::pods::links::host_interface;
 
 use crate::other_software::shell;
-use crate::services::dual_stack::fixture::{LIMIT, Pair, Pod, TARGET_PORT, failure, nft, pod, turn_on};
+use crate::services::dual_stack::fixture::{LIMIT, Pair, Pod, TARGET_PORT, failure, gateway, nft, pod, turn_on};
 use crate::support::{TestNode, eventually};
 
+const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 244, 1, 1);
 const KILL_SWITCH: &str = "ip -4 route del default; ip -6 route del default";
 
 fn start(test: &str) -> Option<Pair> {
@@ -18,7 +22,7 @@ fn start(test: &str) -> Option<Pair> {
 /// Without what the kernel adds by itself, in its own time.
 fn state(pod: &Pod) -> String {
     let script = "ip -oneline address show scope global; ip -4 route; ip -6 route | grep -v fe80 || true; ip rule
-        ip neighbour show nud permanent | sort; ip link show up | grep -o 'mtu [0-9]*'";
+        ip neighbour show nud permanent | sort; ip link show up | sed -n 's/.* mtu //p' | cut -d' ' -f1";
     shell(&pod.netns, script)
 }
 
@@ -49,10 +53,13 @@ fn delete_link(name: &str) -> String {
     format!("ip link del {}", host_interface(name))
 }
 
-fn await_link(node: &TestNode, pod: &Pod) {
-    eventually("the node reaches the Pod in both families", LIMIT, || {
-        failure(&node.netns, pod.ipv4, TARGET_PORT).is_none() && failure(&node.netns, pod.ip(), TARGET_PORT).is_none()
-    });
+/// A Pod without a default route still reaches its gateway, where nothing listens.
+fn reaches(pod: &Pod, gateway: impl Into<IpAddr>) -> bool {
+    failure(&pod.netns, gateway, TARGET_PORT) == Some(ErrorKind::ConnectionRefused)
+}
+
+fn await_link(pod: &Pod) {
+    eventually("the link works in both families", LIMIT, || reaches(pod, GATEWAY) && reaches(pod, gateway(1)));
 }
 
 #[test]
@@ -99,9 +106,9 @@ fn a_recreated_link_keeps_a_kill_switch() {
     let Some(mut pair) = start("a_recreated_link_keeps_a_kill_switch") else { return };
     let [plain, private] = ["plain", "private"].map(|name| pod(&pair, &pair.n1, name));
     let delete_links = format!("{}; {}", delete_link("plain"), delete_link("private"));
-    let check = |pair: &Pair, when: &str| {
-        await_link(&pair.n1, &plain);
-        await_link(&pair.n1, &private);
+    let check = |when: &str| {
+        await_link(&plain);
+        await_link(&private);
         assert_eq!([default_routes(&plain), default_routes(&private)], [2, 0], "{when}");
         assert_eq!([mtu(&plain), mtu(&private)], [1500, 1400], "{when}");
     };
@@ -110,10 +117,10 @@ fn a_recreated_link_keeps_a_kill_switch() {
 
     shell(&private.netns, KILL_SWITCH);
     shell(&pair.n1.netns, &delete_links);
-    check(&pair, "lost before netd looked inside");
+    check("lost before netd looked inside");
 
     restart(&mut pair, &[("plain", &plain), ("private", &private)], &delete_links);
-    check(&pair, "lost while netd was down");
+    check("lost while netd was down");
 }
 
 #[test]
@@ -126,8 +133,8 @@ fn pods_follow_the_nodes_mtu_and_keep_their_own_changes() {
         shell(&pair.n1.netns, &format!("ip link set eth0 mtu {node}"));
         eventually("the new MTU", LIMIT, || [mtu(&plain), mtu(&private)] == expected);
     }
-    await_link(&pair.n1, &plain);
-    await_link(&pair.n1, &private);
+    await_link(&plain);
+    await_link(&private);
     assert_eq!([default_routes(&plain), default_routes(&private)], [2, 0]);
 }
 
@@ -140,7 +147,7 @@ fn turning_ipv6_on_opens_no_way_around_a_kill_switch() {
     assert!(nft(&pair.n1, "list tables").contains("ip6"));
     shell(&pair.n1.netns, &delete_link("private"));
     assert_eq!(pair.n1.try_attach("private").unwrap().ipv6, None);
-    eventually("the link", LIMIT, || failure(&pair.n1.netns, private.ipv4, TARGET_PORT).is_none());
+    eventually("the link", LIMIT, || reaches(&private, GATEWAY));
     assert_eq!(default_routes(&private), 0);
 }
 
@@ -171,5 +178,5 @@ fn an_interface_that_was_hidden_from_multus_is_set_up_again() {
     pair.n1.send(Event::PluginsRan { uid: "web".into() });
     inspect(&pair.n1, "web");
     assert_eq!(default_routes(&web), 2);
-    await_link(&pair.n1, &web);
+    await_link(&web);
 }

@@ -89,7 +89,7 @@ pub(super) fn observe_node(change: &Change, cx: &mut Context<'_>) {
 
 /// The Services that can have this Pod as an endpoint.
 pub(super) fn services_of(pod: &Item<PodSummary>, cache: &Cache) -> Vec<ObjectKey> {
-    if pod.object.ip.is_none() {
+    if pod.object.ip.is_none() && pod.object.ipv6.is_none() {
         return Vec::new();
     }
     let labels: Vec<(&String, &String)> = pod.object.metadata.labels.iter().flatten().collect();
