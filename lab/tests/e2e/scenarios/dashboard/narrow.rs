@@ -3,7 +3,7 @@
 use serde_json::json;
 use trellis_lab_core::cluster::workload::web;
 
-use super::open_node;
+use super::{in_panel, open_node};
 use crate::{browser::Browser, cluster::Cluster};
 
 /// The visible elements that reach beyond the screen, or have more text than they show.
@@ -21,7 +21,8 @@ pub(super) fn everything_fits(cluster: &Cluster, browser: &mut Browser) {
     }
     browser.resize(400, 800);
     browser.wait_for("#edges text.beside");
-    browser.wait_for(&format!(".pod.ok[data-key*={name}]"));
+    // A generated name has only the start of its owner's.
+    browser.wait_for(&format!(".pod.ok[data-key*={}]", &name[..50]));
     assert_eq!(browser.evaluate(OVERFLOWING), json!([]));
     browser.click(&format!("main [data-key='Service/default/{name}']"));
     browser.wait_for_text("[data-section=Status]", "ClusterIP");
@@ -41,8 +42,8 @@ fn a_panel_keeps_the_focus_and_hides_no_error(browser: &mut Browser) {
     }
 
     // The lab refuses this, and the banner is that of a page that has lost its server.
-    browser.evaluate("document.querySelector('#details [data-action=loss]').choice.fault.percent = 200");
-    browser.click(&super::in_panel("loss"));
+    let loss = format!("document.querySelector({:?})", in_panel("loss"));
+    browser.wait_until(&format!("({loss}.choice.fault.percent = 200, {loss}.click(), true)"));
     browser.wait_for_text("#toast", "failed");
     browser.evaluate("import('./model.js').then(({ state }) => { window.state = state; })");
     browser.wait_until("(state.offline = 'Stopped', state.changed(), banners.textContent.includes('Stopped'))");
