@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use super::expiry::TICK;
 use super::health::Signals;
 use super::leases::{LEASE_TTL, MAX_PROBES};
-use super::{GossipView, HealthMonitor, LeaseTable, NodeHealth};
+use super::{GossipView, HealthMonitor, NodeHealth, leases::LeaseTable};
 
 fn ms(n: u64) -> Duration {
     Duration::from_millis(n)
