@@ -278,7 +278,8 @@ impl Engine {
                 self.view = view;
             }
             Event::Handoff { uid, netns, socket, reply } => {
-                self.pods.hand_over(uid, netns, Rtnl::from_fd(socket));
+                let may_change_network = self.cluster.may_change_network(&uid);
+                self.pods.hand_over(uid, netns, Rtnl::from_fd(socket), may_change_network);
                 let _ = reply.send(());
             }
             Event::Attach { uid, reply } => {

@@ -154,7 +154,7 @@ fn new_pods_wait_while_the_node_has_another_pod_cidr_than_its_pods() {
         }
         for pod in pods {
             let netns = std::fs::File::open("/proc/thread-self/ns/net").unwrap().into();
-            engine.pods.hand_over(pod.into(), netns, Rtnl::open().unwrap());
+            engine.pods.hand_over(pod.into(), netns, Rtnl::open().unwrap(), false);
         }
         let mut ipam = Ipam::new(OLD.parse().unwrap());
         ipam.allocate("old", Duration::ZERO, 0).unwrap();

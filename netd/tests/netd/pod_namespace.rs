@@ -3,11 +3,15 @@
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr};
 
+use serde_json::json;
 use trellis_netd::engine::Event;
+use trellis_netd::state::cluster::Kind;
 use trellis_netd::subsystems::pods::links::host_interface;
 
 use crate::other_software::shell;
-use crate::services::dual_stack::fixture::{LIMIT, Pair, Pod, TARGET_PORT, failure, gateway, nft, pod, turn_on};
+use crate::services::dual_stack::fixture::{
+    LIMIT, Pair, Pod, TARGET_PORT, edited, failure, gateway, nft, pod, running, turn_on,
+};
 use crate::support::{TestNode, eventually};
 
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 244, 1, 1);
@@ -121,6 +125,26 @@ fn a_recreated_link_keeps_a_kill_switch() {
 
     restart(&mut pair, &[("plain", &plain), ("private", &private)], &delete_links);
     check("lost while netd was down");
+}
+
+#[test]
+fn a_kill_switch_holds_although_netd_never_saw_it() {
+    let Some(mut pair) = start("a_kill_switch_holds_although_netd_never_saw_it") else { return };
+    let vpn = pod(&pair, &pair.n1, "vpn");
+    let context = json!({"capabilities": {"add": ["NET_ADMIN"]}});
+    let object = edited(running("vpn", &vpn), |json| json["spec"]["containers"][0]["securityContext"] = context);
+    pair.put(Kind::Pod, &object);
+    restart(&mut pair, &[("vpn", &vpn)], "true");
+    assert_eq!(default_routes(&vpn), 2, "a restart alone removes nothing");
+
+    pair.n1.stop();
+    shell(&vpn.netns, KILL_SWITCH);
+    shell(&pair.n1.netns, &delete_link("vpn"));
+    pair.n1.start();
+    pair.n1.hand_over("vpn", &vpn.netns);
+    inspect(&pair.n1, "vpn");
+    await_link(&vpn);
+    assert_eq!(default_routes(&vpn), 0);
 }
 
 #[test]

@@ -3,6 +3,7 @@
 
 mod announced;
 mod hop;
+mod net_admin;
 mod tunnels;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -180,6 +181,9 @@ pub struct PodRecord {
     /// The kind and name of its controller.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) controller: Option<(String, String)>,
+    /// A container is privileged or has `NET_ADMIN`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    may_change_network: bool,
 }
 
 impl PodRecord {
@@ -199,6 +203,7 @@ impl PodRecord {
             host_ports: host_ports(pod),
             ipv6_host_ports: if has_ipv6 { host_ports(pod) } else { Vec::new() },
             controller: controller.map(|owner| (owner.kind.clone(), owner.name.clone())),
+            may_change_network: net_admin::is_granted(pod),
         }
     }
 
@@ -519,6 +524,11 @@ impl Cluster {
     /// Does the API show a Pod that may use an address?
     pub(crate) fn shows_pod(&self, uid: &str) -> bool {
         self.pods.get(uid).is_some_and(|pod| !pod.finished)
+    }
+
+    /// Whether the Pod's containers can change its network namespace.
+    pub(crate) fn may_change_network(&self, uid: &str) -> bool {
+        self.pods.get(uid).or(self.local.get(uid)).is_some_and(|pod| pod.may_change_network)
     }
 
     /// Addresses that Pods are shown to have, or had when they were last seen here.

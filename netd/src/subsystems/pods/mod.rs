@@ -123,8 +123,8 @@ impl Pods {
     }
 
     /// The Pod's namespace is read with the Attach that follows, or at the next resync.
-    pub(crate) fn hand_over(&mut self, uid: String, netns: OwnedFd, rtnl: Rtnl) {
-        self.sandboxes.insert(uid.clone(), Sandbox::new(netns, rtnl));
+    pub(crate) fn hand_over(&mut self, uid: String, netns: OwnedFd, rtnl: Rtnl, may_change_network: bool) {
+        self.sandboxes.insert(uid.clone(), Sandbox::new(netns, rtnl, may_change_network));
         self.vanished.remove(&uid);
         self.inspect.insert(uid);
     }

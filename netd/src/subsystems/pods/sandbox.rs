@@ -23,6 +23,8 @@ pub(super) struct Sandbox {
     pub(super) record: Option<Record>,
     /// CNI plugins have just run, and no container has. If eth0 is down, the agent had hidden it from Multus.
     pub(super) follows_plugins: bool,
+    /// The Pod may have removed its default routes while no netd was watching.
+    has_unseen_changes: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -41,13 +43,14 @@ pub(super) struct Outside<'a> {
 }
 
 impl Sandbox {
-    pub(super) fn new(netns: OwnedFd, mut rtnl: Rtnl) -> Self {
+    pub(super) fn new(netns: OwnedFd, mut rtnl: Rtnl, may_change_network: bool) -> Self {
         if let Err(error) = rtnl.watch_routes() {
             tracing::warn!(%error, "cannot watch a Pod's routes");
         }
         // A failure shows again at the first inspection.
         let record = read_record(&mut rtnl).unwrap_or_default();
-        Self { _netns: netns, rtnl, record, follows_plugins: false }
+        let has_unseen_changes = may_change_network && record.as_ref().is_some_and(|r| !r.setup::<Ipv4Addr>().pending);
+        Self { _netns: netns, rtnl, record, follows_plugins: false, has_unseen_changes }
     }
 
     pub(super) fn save(&mut self, record: &Record) -> Result<(), KernelError> {
@@ -83,6 +86,11 @@ impl Sandbox {
         let mut record = self.starting_record(outside, &side)?;
         if outside.link.is_none() {
             record.on_link_lost();
+            // The evidence is gone with the link, and a kill switch must hold.
+            if self.has_unseen_changes {
+                record.setup_mut::<Ipv4Addr>().removed.insert(Part::Default);
+                record.setup_mut::<Ipv6Addr>().removed.insert(Part::Default);
+            }
         }
         record.observe(&side, outside.ipv4.address, outside.ipv4.gateway);
         if let Some(link) = &side.link {
@@ -105,6 +113,7 @@ impl Sandbox {
         }
         self.save(&record)?;
         self.follows_plugins = false;
+        self.has_unseen_changes = false;
         Ok(Some(side))
     }
 
