@@ -77,7 +77,8 @@ export function volumesAfterWipe(claims, seesAll) {
     local.length > 0 && `These local volumes are lost: ${named(local)}.`,
     pinned.length > 0 && `These volumes are lost if their driver keeps them on this node: ${named(pinned)}.`,
     !seesAll && 'Local volumes that this page does not show are lost too.',
-    seesAll && !local.length && !pinned.length && 'It has no local volume.',
+    seesAll && !local.length && !pinned.length && 'The page shows no local volume on it.',
+    'Any retained volume, volume in the trash, and hostPath or emptyDir data on it is lost.',
     network.length > 0 && `These network disks keep their data: ${named(network)}.`,
   ].filter(Boolean);
 }
