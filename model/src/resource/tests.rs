@@ -56,8 +56,8 @@ fn fields_that_kubernetes_made_optional_are_always_stored() {
         (Resource::PodDisruptionBudget, "/status/disruptionsAllowed", json!(0)),
         (Resource::PodDisruptionBudget, "/status/expectedPods", json!(0)),
         (Resource::PriorityClass, "/value", json!(0)),
-        (Resource::ResourceClaim, "/spec", json!({})),
-        (Resource::ResourceClaimTemplate, "/spec/spec", json!({})),
+        (Resource::ResourceClaim, "/spec", json!({"devices": {}})),
+        (Resource::ResourceClaimTemplate, "/spec/spec", json!({"devices": {}})),
         (Resource::RoleBinding, "/roleRef/apiGroup", json!("rbac.authorization.k8s.io")),
     ];
     for (kind, pointer, expected) in cases {
