@@ -16,14 +16,13 @@ use std::{
 use serde_json::Value;
 use trellis_lab_core::{
     backend::{Backend, Namespaces, Power},
-    base::{http::Response, wait},
+    base::{http::Response, log_file, wait},
     cluster::{
         Api,
         api::{condition, is_lost},
         up,
     },
     lifecycle::status,
-    node::spawn,
 };
 
 /// What takes seconds on a quiet machine is given this on a loaded one.
@@ -417,7 +416,7 @@ fn tell(lab: &Namespaces) {
         for daemon in ["netd", "control-plane", "node-agent"] {
             let log = lab.log(&node.name, daemon);
             if log.exists() {
-                eprintln!("  {} {daemon}:{}", node.name, spawn::tail_of(&log));
+                eprintln!("  {} {daemon}:{}", node.name, log_file::tail_of(&log));
             }
         }
     }

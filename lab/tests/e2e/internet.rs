@@ -11,8 +11,7 @@ use std::{
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use trellis_lab_core::{
     backend::{Backend, Namespaces},
-    base::wait,
-    node::spawn,
+    base::{log_file, wait},
 };
 use trellis_proto::patience::stretched;
 
@@ -166,7 +165,7 @@ impl Drop for Internet {
         if let Ok(lab) = Namespaces::open(&self.lab, lab_exe().into()) {
             if std::thread::panicking() {
                 eprintln!("{}", self.sh("trellis get pods -o wide; trellis events | tail -n 20").stdout);
-                eprintln!("relay:{}", spawn::tail_of(&lab.layout().root.join("relay.log")));
+                eprintln!("relay:{}", log_file::tail_of(&lab.layout().root.join("relay.log")));
             }
             if let Err(e) = lab.destroy() {
                 eprintln!("removing lab {}: {e}", self.lab);

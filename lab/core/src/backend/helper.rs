@@ -12,8 +12,7 @@ use trellis_proto::patience::stretched;
 use super::Lifecycle;
 use crate::{
     Error, Result,
-    base::{process::Process, wait},
-    node::spawn,
+    base::{log_file, process::Process, wait},
 };
 
 pub(super) const START_TIMEOUT: Duration = Duration::from_secs(20);
@@ -56,7 +55,7 @@ impl<'a> Helper<'a> {
     fn in_background(&self, mut command: Command) -> Result<Command> {
         // A process group of its own keeps the terminal's Ctrl-C away from it.
         command.stdin(Stdio::null()).stdout(Stdio::null()).process_group(0);
-        command.stderr(spawn::append(&self.file("log"))?);
+        command.stderr(log_file::append(&self.file("log"))?);
         Ok(command)
     }
 
@@ -71,8 +70,8 @@ impl<'a> Helper<'a> {
             wait::until(&format!("the start of {what}"), stretched(START_TIMEOUT), || match child.try_wait() {
                 Ok(Some(status)) => Ok(Some(status)),
                 _ if ready() => Ok(None),
-                _ => Err(format!("not ready{}", spawn::tail_of(&self.file("log")))),
+                _ => Err(format!("not ready{}", log_file::tail_of(&self.file("log")))),
             })?;
-        exited.map_or(Ok(()), |status| Err(Error::command(what, status, spawn::tail_of(&self.file("log")))))
+        exited.map_or(Ok(()), |status| Err(Error::command(what, status, log_file::tail_of(&self.file("log")))))
     }
 }

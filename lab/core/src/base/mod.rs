@@ -7,6 +7,7 @@ pub mod error;
 pub(crate) mod files;
 pub mod http;
 pub mod layout;
+pub mod log_file;
 #[doc(hidden)]
 pub mod netlink;
 pub mod netns;

@@ -31,12 +31,11 @@ use super::{
     control::{DaemonSpec, LINE_LIMIT_BYTES, Reply, Request},
     rootfs,
     socket_store::SocketStore,
-    spawn,
     supervisor::Supervisor,
 };
 use crate::{
     Error, Result,
-    base::{netns, text_file::read_json},
+    base::{log_file, netns, text_file::read_json},
 };
 
 /// Who connects speaks at once; a stuck one must not hold the init.
@@ -142,7 +141,7 @@ fn run(daemon: &DaemonSpec, store: Option<&SocketStore>) -> Result<i32> {
     let Some((program, args)) = daemon.argv.split_first() else {
         return Err(Error::Format { what: format!("daemon {}", daemon.name), why: "no program".to_owned() });
     };
-    let log = spawn::append(&Path::new(LOGS).join(format!("{}.log", daemon.name)))?;
+    let log = log_file::append(&Path::new(LOGS).join(format!("{}.log", daemon.name)))?;
     let errors = log.try_clone().map_err(Error::io("share a log"))?;
     let mut command = store.and_then(|store| store.wrapper(program)).unwrap_or_else(|| Command::new(program));
     if let Some(user) = daemon.user {

@@ -4,7 +4,7 @@
 //! namespace begins with the next child. It prints that child's number and ends.
 
 use std::{
-    fs::{self, File},
+    fs,
     io::Read,
     os::fd::RawFd,
     path::{Path, PathBuf},
@@ -19,7 +19,7 @@ use nix::{
 use super::NodeSpec;
 use crate::{
     Error, Result,
-    base::{cgroup, layout::NodeLayout, process::Process, text_file::read_json},
+    base::{cgroup, layout::NodeLayout, log_file, process::Process, text_file::read_json},
 };
 
 /// All that a node's init gets of its caller's environment, which Pods can read in `/proc`.
@@ -45,7 +45,7 @@ pub(crate) fn spawn_underlay(lab_exe: &Path, cgroups: &[cgroup::CgroupDir], lab_
 
 fn run_spawner(lab_exe: &Path, args: &[&std::ffi::OsStr], log: &Path) -> Result<Process> {
     let what = format!("start {} {}", lab_exe.display(), args[0].to_string_lossy());
-    let log_file = append(log)?;
+    let log_file = log_file::append(log)?;
     let mut child = Command::new(lab_exe)
         .args(args)
         .stdin(Stdio::null())
@@ -60,21 +60,11 @@ fn run_spawner(lab_exe: &Path, args: &[&std::ffi::OsStr], log: &Path) -> Result<
     }
     let status = child.wait().map_err(Error::io(what.clone()))?;
     let pid = text.trim().parse().ok().filter(|_| status.success());
-    pid.and_then(Process::of).ok_or_else(|| Error::Command { what, status: status.to_string(), output: tail_of(log) })
-}
-
-/// The last lines of a log, indented, for an error message.
-#[must_use]
-pub fn tail_of(log: &Path) -> String {
-    let text = fs::read_to_string(log).unwrap_or_default();
-    let lines: Vec<_> = text.lines().collect();
-    lines[lines.len().saturating_sub(8)..].iter().map(|l| format!("\n    {l}")).collect()
-}
-
-/// Opens a log for appending.
-pub fn append(log: &Path) -> Result<File> {
-    let open = File::options().create(true).append(true).open(log);
-    open.map_err(Error::io(log.display().to_string()))
+    pid.and_then(Process::of).ok_or_else(|| Error::Command {
+        what,
+        status: status.to_string(),
+        output: log_file::tail_of(log),
+    })
 }
 
 /// The body of `node-spawn`: must run before the process has a second thread.

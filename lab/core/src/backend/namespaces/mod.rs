@@ -33,7 +33,7 @@ use crate::{
         concurrency::in_parallel,
         http::{self, Response},
         layout::{LabFile, Layout, NodeLayout, Outbound},
-        netns,
+        log_file, netns,
         process::{Output, Process},
         topology::{Mount, Topology, networks::INTERNET},
         wait,
@@ -342,7 +342,8 @@ impl Backend for Namespaces {
         let _ = fs::remove_file(layout.path("lab").join(CONTROL_SOCKET));
         let underlay = self.underlay()?;
         let init = spawn::spawn(&self.lab_exe, &self.spec(node)?)?;
-        let ended = || Error::command(format!("the init of node {node}"), "ended", spawn::tail_of(&layout.log("init")));
+        let ended =
+            || Error::command(format!("the init of node {node}"), "ended", log_file::tail_of(&layout.log("init")));
         // An init that fails takes its network namespace with it, and its log has the cause.
         let has_ended = || wait::until_true("the end of the init", Duration::from_secs(1), || !init.alive()).is_ok();
         self.connect(&underlay, node, init).map_err(|error| if has_ended() { ended() } else { error })?;

@@ -20,11 +20,11 @@ use crate::{
         error::{ignore_missing, require_success},
         files,
         layout::Layout,
+        log_file,
         process::Process,
         shared_network::SharedNetwork,
         text_file::read_json,
     },
-    node::spawn,
 };
 
 const PROGRAM: &str = "qemu-nbd";
@@ -89,7 +89,7 @@ impl Server {
         if let Err(error) = read_greeting(export.address) {
             self.kill()?;
             let what = format!("{PROGRAM} for disk {}", self.handle);
-            return Err(Error::command(what, error, spawn::tail_of(&self.file("log"))));
+            return Err(Error::command(what, error, log_file::tail_of(&self.file("log"))));
         }
         Ok(export)
     }
@@ -99,7 +99,7 @@ impl Server {
         let image = std::path::absolute(image).map_err(io())?;
         let mut command = Command::new("sh");
         command.args(["-c", LAUNCHER, "sh", PROGRAM]).args(OPTIONS).arg("--export-name").arg(&export.name).arg(image);
-        command.stdin(Stdio::piped()).stdout(OwnedFd::from(listener)).stderr(spawn::append(&self.file("log"))?);
+        command.stdin(Stdio::piped()).stdout(OwnedFd::from(listener)).stderr(log_file::append(&self.file("log"))?);
         let mut child = command.process_group(0).spawn().map_err(io())?;
         let process = Process::of(child.id().cast_signed());
         let stdin = child.stdin.take();
