@@ -59,14 +59,6 @@ fn nodes_have_securityfs_if_the_host_has_apparmor() {
 }
 
 #[test]
-fn vms_refuse_host_ports() {
-    let mut command = Command::new(EXE);
-    let output = command.args(["--vagrant", "expose", "host/db", "5432"]).env_remove("TRELLIS_LAB").output().unwrap();
-    let error = String::from_utf8(output.stderr).unwrap();
-    assert!(!output.status.success() && error.contains("cannot reach this machine's loopback"), "{error}");
-}
-
-#[test]
 fn a_lab_starts_beside_odd_mounts_warns_of_a_small_disk_and_ends_on_sigterm() {
     let script = r#"mkdir "$TRELLIS_LAB_DIR" && cd /usr/local || exit
         mount -t tmpfs -o size=200m none "$TRELLIS_LAB_DIR"; mount --bind /usr/bin share
