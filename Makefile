@@ -180,7 +180,7 @@ test-clients: ## Build the client for Windows and macOS, and run the Windows one
 test-restic: ## Run scheduled backups through random failures, with real restic on a path, S3 and an append-only server (SEEDS=1-100)
 	@scripts/need build
 	@scripts/need test
-	@TRELLIS_RESTIC_SEEDS=$(or $(SEEDS),1-100) $(CARGO) test -p trellis-management --lib restic_tests::seeded -- --nocapture
+	@TRELLIS_RESTIC_SEEDS=$(or $(SEEDS),1-100) $(CARGO) test -p trellis-storage --lib restic_tests::seeded -- --nocapture
 
 test-vagrant: ## Run Vagrant through random commands and failures, with stand-ins for VirtualBox and the VMs (SEEDS=1-100)
 	@scripts/need test

@@ -6,8 +6,6 @@ use serde::{Deserialize, Serialize};
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Status, Streaming};
 
-use crate::backup::{COPIED_WITH_GROUP, Volume};
-
 /// The limit of one `NodeCaptures.Capture` call.
 pub const MAX_VOLUMES_PER_CAPTURE: usize = 1024;
 /// Both sides of a `NodeCaptures.Capture` call send this metadata to agree on an additional `prepare` step.
@@ -49,12 +47,10 @@ impl ExportReport {
         }
     }
 
-    /// Lists the Namespaces that have several volumes without [`COPIED_WITH_GROUP`], as far as the limit allows.
-    pub fn check_instants<'a>(&mut self, volumes: impl IntoIterator<Item = &'a Volume>) {
-        let separate =
-            volumes.into_iter().filter(|volume| volume.is_included() && volume.end.detail != COPIED_WITH_GROUP);
+    /// Lists the Namespaces that have several of these claims, each `NAMESPACE/NAME`, as far as the limit allows.
+    pub fn check_instants<'a>(&mut self, copied_separately: impl IntoIterator<Item = &'a str>) {
         let mut seen = BTreeSet::new();
-        for (namespace, _) in separate.filter_map(|volume| volume.id.claim.split_once('/')) {
+        for (namespace, _) in copied_separately.into_iter().filter_map(|claim| claim.split_once('/')) {
             if !seen.insert(namespace) && self.unsynchronized_namespaces.len() < MAX_LISTED {
                 self.unsynchronized_namespaces.insert(namespace.to_owned());
             }

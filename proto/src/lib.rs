@@ -54,7 +54,6 @@ pub const IMAGE_NAME_METADATA: &str = "trellis-image-name";
 pub const BULK_FRAME_BYTES: u32 = 512 << 10;
 
 pub mod address;
-pub mod backup;
 pub mod client;
 pub mod csi;
 pub mod disk_writer;
@@ -64,6 +63,7 @@ pub mod heartbeat;
 pub mod identity;
 pub mod monitoring;
 pub mod node_config;
+pub mod passphrase;
 pub mod patience;
 pub mod pod_link;
 mod quota;

@@ -11,7 +11,6 @@ use trellis_proto::pki::Key;
 use trellis_proto::tls::Credentials;
 use trellis_store::raft::Consensus;
 
-use crate::backup::Source;
 use crate::membership::ADDING_AT_ONCE;
 use crate::membership::token::ScanPace;
 
@@ -51,7 +50,11 @@ impl ClusterOps {
         self.consensus.members().iter().filter(|member| member.voter).count()
     }
 
-    pub fn backup_source(&self) -> Source {
-        Source { ops: self.ops.clone(), credentials: self.credentials.clone(), gossip_key: self.gossip_key.clone() }
+    pub fn credentials(&self) -> &Arc<Credentials> {
+        &self.credentials
+    }
+
+    pub fn gossip_key(&self) -> &Key {
+        &self.gossip_key
     }
 }

@@ -15,9 +15,9 @@ use std::time::Duration;
 use anyhow::Context as _;
 use trellis_apiserver::names;
 use trellis_apiserver::ops::now_millis;
-use trellis_management::backup::restored;
+use trellis_base::reader::has_peers;
 use trellis_management::membership::make_sole_member;
-use trellis_management::revocations::{Extent, Revocations, has_peers};
+use trellis_management::revocations::{Extent, Revocations};
 use trellis_management::rotation::saved;
 use trellis_proto::file::{self, FileError};
 use trellis_proto::node_config::{MemberAddress, NodeConfig};
@@ -27,6 +27,7 @@ use trellis_proto::recovery::{
     SNAPSHOT_FILE, Source, VERSION,
 };
 use trellis_proto::rotation::{SNAPSHOT_KEY_FILE, read_keys};
+use trellis_storage::backup::restored;
 use trellis_store::raft::disk::{Disk, RealDisk};
 use trellis_store::raft::{Member, offline, salvage};
 use trellis_store::snapshot::read_from;

@@ -3,8 +3,8 @@
 use tokio::sync::{mpsc, watch};
 use trellis_apiserver::auth::Caller;
 use trellis_apiserver::ops::{ApiError, Ops, Target, WriteOptions};
+use trellis_base::leader::while_leading;
 use trellis_control_plane::run::Running;
-use trellis_management::leader::while_leading;
 use trellis_model::Resource;
 use trellis_store::{Command, Op, SysWhen};
 

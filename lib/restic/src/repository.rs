@@ -9,7 +9,7 @@ use std::time::Duration;
 use std::{env, fs, io};
 
 use tempfile::TempDir;
-use trellis_proto::backup::passphrase;
+use trellis_proto::passphrase;
 use zeroize::Zeroizing;
 
 use crate::Error;

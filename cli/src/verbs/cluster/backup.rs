@@ -3,13 +3,13 @@
 use std::io::ErrorKind;
 
 use tonic::{Code, Status};
+use trellis_backup::format::{self, Contents, Cost, Writer};
 use trellis_proto::api::CreateBackupRequest;
 use trellis_proto::api::backup_part::Part;
 use trellis_proto::api::backup_volume_end::State;
 use trellis_proto::api::backups_client::BackupsClient;
-use trellis_proto::backup::passphrase::visible;
-use trellis_proto::backup::{self, Contents, Cost, Writer};
 use trellis_proto::export::ExportReport;
+use trellis_proto::passphrase::visible;
 
 use super::destination::{Destination, Output};
 use super::location::{self, Location};
@@ -67,15 +67,15 @@ enum Failure {
 }
 
 impl Failure {
-    fn of_writing(destination: &Destination, error: backup::Error) -> Self {
+    fn of_writing(destination: &Destination, error: format::Error) -> Self {
         let is_full =
             |kind| matches!(kind, ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::FileTooLarge);
         match &error {
             // A stream cannot begin again.
-            backup::Error::Io(_) if matches!(destination, Destination::Stdout) => {
+            format::Error::Io(_) if matches!(destination, Destination::Stdout) => {
                 Self::Other(destination.failed(error))
             }
-            backup::Error::Io(cause) if is_full(cause.kind()) => Self::DiskFull(destination.failed(error)),
+            format::Error::Io(cause) if is_full(cause.kind()) => Self::DiskFull(destination.failed(error)),
             _ => Self::Other(destination.failed(error)),
         }
     }
@@ -202,7 +202,7 @@ async fn download(
     received?;
     let mut export = ExportReport::from_trailers(&mut parts).await;
     let contents = writer.finish().map_err(failed)?;
-    export.check_instants(contents.volumes.iter().flatten());
+    export.check_instants(contents.volumes.iter().flatten().filter_map(trellis_backup::format::Volume::separate_claim));
     report::print(&export);
     Ok(contents)
 }

@@ -6,9 +6,9 @@ use std::io::{self, IsTerminal as _, Write};
 use std::path::PathBuf;
 
 use tempfile::TempDir;
+use trellis_backup::format::{self, Partial, Writer};
 use trellis_model::s3::Url;
 use trellis_proto::api::backup_part::Part;
-use trellis_proto::backup::{self, Partial, Writer};
 use trellis_restic::Repository;
 use trellis_s3::{Bucket, Upload};
 
@@ -168,10 +168,10 @@ impl Destination {
         committed.map_err(|error| self.failed(error.into()))
     }
 
-    pub(crate) fn failed(&self, error: backup::Error) -> CliError {
+    pub(crate) fn failed(&self, error: format::Error) -> CliError {
         match (self, error) {
             (Self::File { path, .. }, error) => about(path)(error),
-            (Self::Stdout, backup::Error::Io(error)) => CliError::unwritten(&error),
+            (Self::Stdout, format::Error::Io(error)) => CliError::unwritten(&error),
             (Self::Stdout, error) => CliError::local(error),
             (Self::S3 { url, .. }, error) => CliError::Local(format!("cannot upload {url}: {error}")),
             (Self::Restic(restic), error) => {
@@ -199,7 +199,7 @@ impl Output {
         Some(available - SPARE_BYTES.min(available / 10))
     }
 
-    pub(crate) fn append(&self, writer: &mut Writer<&Self>, part: Part) -> Result<(), backup::Error> {
+    pub(crate) fn append(&self, writer: &mut Writer<&Self>, part: Part) -> Result<(), format::Error> {
         match (self, &part) {
             (Self::Restic(_, upload), _) => {
                 return upload.borrow_mut().divert(part)?.into_iter().try_for_each(|part| writer.append(part));

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
+use trellis_backup::format::{DOES_NOT_FIT, Volume};
 use trellis_client::object::{Parts, items};
 use trellis_model::k8s_openapi::api::core::v1::{PersistentVolume, Pod};
 use trellis_model::{host_data, storage};
 use trellis_proto::api::backup_volume_end::State;
 use trellis_proto::api::{BackupRun, BackupVolume, BackupVolumeEnd};
-use trellis_proto::backup::{DOES_NOT_FIT, Volume};
 
 use crate::error::CliError;
 use crate::output;

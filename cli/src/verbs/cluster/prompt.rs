@@ -4,8 +4,8 @@ use std::fs::{File, OpenOptions};
 use std::io::{BufRead as _, BufReader, IsTerminal, Write as _, stdin};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use trellis_proto::backup::PASSPHRASE_BYTES;
-use trellis_proto::backup::passphrase::visible;
+use trellis_backup::format::PASSPHRASE_BYTES;
+use trellis_proto::passphrase::visible;
 use zeroize::Zeroizing;
 
 use crate::error::CliError;

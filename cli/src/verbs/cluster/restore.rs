@@ -4,7 +4,7 @@
 
 use jiff::Timestamp;
 use serde_json::json;
-use trellis_proto::backup::{Contents, Intact, Reader, Unverified, Volume};
+use trellis_backup::format::{Contents, Intact, Reader, Unverified, Volume};
 use trellis_proto::pki::{self, CertificateAuthority, Key};
 use trellis_proto::recovery::Manifest;
 
@@ -265,10 +265,10 @@ mod tests {
     use std::path::Path;
 
     use clap::Parser;
+    use trellis_backup::format::{Cost, Writer};
     use trellis_proto::api::backup_part::Part;
     use trellis_proto::api::backup_volume_end::State;
     use trellis_proto::api::{BackupEnd, BackupHead, BackupVolume, BackupVolumeEnd};
-    use trellis_proto::backup::{Cost, Writer};
     use trellis_proto::node_config::NodeConfig;
     use trellis_proto::recovery::{self, REQUEST_FILE, Request, RequestFile, SNAPSHOT_FILE};
 

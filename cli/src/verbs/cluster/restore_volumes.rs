@@ -16,13 +16,13 @@ use futures::StreamExt as _;
 use jiff::Timestamp;
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
+use trellis_backup::format::{Reader, Volume};
 use trellis_model::backup::awaits_restore;
 use trellis_model::k8s_openapi::api::core::v1::PersistentVolume;
 use trellis_model::storage;
 use trellis_proto::api::restore_status::Phase;
 use trellis_proto::api::restore_volume::State;
 use trellis_proto::api::{BackupVolume, RestoreStatus, RestoreVolume, VolumeUsage};
-use trellis_proto::backup::{Reader, Volume};
 
 use self::moves::located_volumes;
 pub(crate) use self::moves::report_moves;

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use trellis_backup::format::{self, Intact, Reader, Volume};
 use trellis_model::s3::Url;
-use trellis_proto::backup::{self, Intact, Reader, Volume};
 use trellis_restic::{Catalog, Reference, Repository};
 use trellis_s3::Object;
 
@@ -84,7 +84,7 @@ impl Source {
         Ok(Self { location: location.clone(), data, catalog: None })
     }
 
-    fn open_snapshots(repository: &str, name: Option<&str>, opened: &Repository) -> Result<Self, backup::Error> {
+    fn open_snapshots(repository: &str, name: Option<&str>, opened: &Repository) -> Result<Self, format::Error> {
         let catalog = Catalog::read(opened)?;
         if let Some(why) = catalog.describe_unreadable()? {
             eprintln!("Warning: {why}");
@@ -105,7 +105,7 @@ impl Source {
         &self,
         reader: &Reader<SourceReader>,
         volume: &Volume,
-    ) -> Result<Box<dyn Read + Send>, backup::Error> {
+    ) -> Result<Box<dyn Read + Send>, format::Error> {
         let data = reader.volume_data(self.reader(), volume)?;
         let Some(catalog) = &self.catalog else { return Ok(Box::new(data)) };
         Ok(Box::new(catalog.volume(&Reference::read(data)?)?))
@@ -117,7 +117,7 @@ impl Source {
         reader: &Reader<SourceReader>,
         volumes: &mut [Volume],
         is_needed: impl Fn(&Volume) -> bool,
-    ) -> Result<(), backup::Error> {
+    ) -> Result<(), format::Error> {
         let Some(catalog) = &self.catalog else { return Ok(()) };
         for volume in volumes.iter_mut().filter(|volume| volume.is_included()) {
             let reference = Reference::read(reader.volume_data(self.reader(), volume)?)?;
@@ -153,7 +153,7 @@ fn modified(file: &File) -> Option<SystemTime> {
     file.metadata().ok()?.modified().ok()
 }
 
-fn open_path(path: &Path) -> Result<File, backup::Error> {
+fn open_path(path: &Path) -> Result<File, format::Error> {
     let kind = fs::metadata(path)?.file_type();
     if !kind.is_file() && !platform::is_pipe(kind) {
         return Err(io::Error::other("not a regular file").into());
@@ -185,7 +185,7 @@ fn open_object(url: &Url, location: &Location) -> Result<Data, CliError> {
     spool.fill(remote.reader(), &Progress::new("downloading", bytes)).map(Data::file).map_err(location.about())
 }
 
-fn seekable(mut input: File) -> Result<File, backup::Error> {
+fn seekable(mut input: File) -> Result<File, format::Error> {
     if input.metadata()?.is_file() && input.stream_position()? == 0 {
         return Ok(input);
     }
@@ -219,11 +219,11 @@ impl Spool {
         is_on_disk && self.available_bytes().is_ok_and(|available| bytes <= available / SPACE_PER_DOWNLOADED_BYTE)
     }
 
-    fn fill(mut self, mut input: impl Read, progress: &Progress) -> Result<File, backup::Error> {
+    fn fill(mut self, mut input: impl Read, progress: &Progress) -> Result<File, format::Error> {
         let mut chunk = Vec::new();
         input.by_ref().take(CHUNK_BYTES).read_to_end(&mut chunk)?;
         // Do not fill the disk with something else.
-        if let Err(error @ backup::Error::NotABackup) = Intact::check(io::Cursor::new(&chunk)) {
+        if let Err(error @ format::Error::NotABackup) = Intact::check(io::Cursor::new(&chunk)) {
             return Err(error);
         }
         let writeback = Writeback::default();
@@ -290,7 +290,7 @@ mod tests {
 
     use super::*;
 
-    fn piped(mut input: impl Read + Send + 'static) -> Result<Data, backup::Error> {
+    fn piped(mut input: impl Read + Send + 'static) -> Result<Data, format::Error> {
         let (reader, mut writer) = io::pipe().unwrap();
         std::thread::spawn(move || io::copy(&mut input, &mut writer));
         seekable(OwnedFd::from(reader).into()).map(Data::file)
@@ -324,8 +324,8 @@ mod tests {
     #[test]
     fn a_truncated_empty_or_endless_pipe_is_refused() {
         let truncated = piped(fixture().take(fixture().metadata().unwrap().len() - 1)).unwrap();
-        assert!(matches!(Intact::check(truncated.reader()), Err(backup::Error::Damaged(_))));
-        assert!(matches!(piped(io::empty()), Err(backup::Error::NotABackup)));
-        assert!(matches!(piped(io::repeat(0)), Err(backup::Error::NotABackup)));
+        assert!(matches!(Intact::check(truncated.reader()), Err(format::Error::Damaged(_))));
+        assert!(matches!(piped(io::empty()), Err(format::Error::NotABackup)));
+        assert!(matches!(piped(io::repeat(0)), Err(format::Error::NotABackup)));
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use trellis_proto::backup::Volume;
+use trellis_backup::format::Volume;
 use trellis_proto::export::ExportReport;
 
 use crate::output;
@@ -20,7 +20,7 @@ pub(crate) fn print(report: &ExportReport) {
 /// For the volumes that a restore takes from a backup.
 pub(crate) fn warn_of_instants<'a>(volumes: impl IntoIterator<Item = &'a Volume>) {
     let mut report = ExportReport::default();
-    report.check_instants(volumes);
+    report.check_instants(volumes.into_iter().filter_map(Volume::separate_claim));
     print(&report);
 }
 

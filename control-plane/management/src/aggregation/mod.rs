@@ -24,13 +24,13 @@ use trellis_apiserver::auth::UserInfo;
 use trellis_apiserver::cluster_config::ClusterConfig;
 use trellis_apiserver::front_proxy;
 use trellis_apiserver::ops::{ApiError, Ops};
+use trellis_base::reader::next_change;
 use trellis_model::Resource;
 use trellis_store::Derived;
 use trellis_store::raft::Leadership;
 pub(crate) use webhooks::AggregatedWebhooks;
 
 use crate::outbound::{self, ClientCertificate, Dialer, Server};
-use crate::volumes::snapshot::next_change;
 
 /// When a server's client certificate and connections are replaced.
 const RENEW_AFTER: Duration = Duration::from_secs(24 * 3600);

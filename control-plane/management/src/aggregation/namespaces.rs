@@ -14,6 +14,7 @@ use trellis_apiserver::admission::AGGREGATED_CONTENT;
 use trellis_apiserver::auth::Caller;
 use trellis_apiserver::ops::{ApiError, Ops, Target, WriteOptions};
 use trellis_apiserver::outbound::CallError;
+use trellis_base::leader::while_leading;
 use trellis_model::k8s_openapi::api::core::v1::Namespace;
 use trellis_model::{Resource, Typed as _};
 use trellis_store::raft::Leadership;
@@ -21,7 +22,6 @@ use trellis_store::{Versioned, WatchFilter};
 
 use super::probe::call;
 use super::{Aggregator, ESCAPED, Registration};
-use crate::leader::while_leading;
 use crate::outbound::Server;
 
 const RETRY_AFTER: Duration = Duration::from_secs(2);

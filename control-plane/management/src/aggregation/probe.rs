@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use trellis_apiserver::auth::{Caller, UserInfo};
 use trellis_apiserver::ops::{ApiError, Ops, Part, Target, WriteOptions};
 use trellis_apiserver::outbound::CallError;
+use trellis_base::leader::fenced;
 use trellis_model::Resource;
 use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use trellis_model::k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIServiceCondition;
@@ -20,7 +21,6 @@ use trellis_store::raft::Leadership;
 
 use super::registration::AVAILABLE;
 use super::{Aggregator, Documents, Registration, identify};
-use crate::leader::fenced;
 use crate::outbound::resolve::ResolveError;
 use crate::outbound::{Server, read_success};
 

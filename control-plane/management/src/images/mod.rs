@@ -17,6 +17,8 @@ use rand::seq::SliceRandom as _;
 use trellis_apiserver::cluster_config::to_json;
 use trellis_apiserver::ops::{ApiError, Target, now_millis};
 use trellis_apiserver::settings;
+use trellis_base::agents::{AgentError, Agents};
+use trellis_base::reader;
 use trellis_model::capabilities::{Capabilities, Capability};
 use trellis_model::k8s_openapi::api::core::v1::{Node, Pod};
 use trellis_model::settings::IMAGE_SHARING;
@@ -31,8 +33,6 @@ use trellis_proto::ports;
 use trellis_store::{Command, Op, Store, SysWhen, Versioned};
 
 use self::catalog::{Assignment, Entry, PUBLIC};
-use crate::agents::{AgentError, Agents};
-use crate::volumes::snapshot;
 
 const PREFIX: &str = "images/";
 const MAX_ENTRIES: usize = 4096;
@@ -231,7 +231,7 @@ impl ImageOps {
     }
 
     fn stored_nodes(&self) -> Vec<Arc<Versioned>> {
-        snapshot::all(self.store(), Resource::Node)
+        reader::all(self.store(), Resource::Node)
     }
 
     fn entry(&self, key: &str) -> Option<(Entry, u64)> {

@@ -21,12 +21,12 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use trellis_apiserver::ops::Ops;
 use trellis_apiserver::outbound::ServicePort;
+use trellis_base::agents::streams::Port;
+use trellis_base::agents::{Agents, tunnel};
 use trellis_proto::patience::stretched;
 use trellis_proto::tls::Credentials;
 
 use super::resolve::{self, Backend, ResolveError};
-use crate::agents::streams::Port;
-use crate::agents::{Agents, tunnel};
 
 const MAX_POOLED: usize = 128;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -15,6 +15,8 @@ use trellis_apiserver::admission::stored_in;
 use trellis_apiserver::auth::Caller;
 use trellis_apiserver::certificates::{APPROVED, CLIENT_SIGNER, DENIED, FAILED, condition, conditions, issued};
 use trellis_apiserver::ops::{ApiError, Ops, Part, Target, WriteOptions};
+use trellis_base::leader::while_leading;
+use trellis_base::reader::next_change;
 use trellis_model::Resource;
 use trellis_model::k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use trellis_proto::pki::{self, CERTIFICATE_LIFETIME, CertificateAuthority, PkiError, SigningRequest, UserSubject};
@@ -22,8 +24,6 @@ use trellis_proto::tls::Credentials;
 use trellis_store::raft::Leadership;
 
 use super::{authority, users};
-use crate::leader::while_leading;
-use crate::volumes::snapshot::next_change;
 
 const KIND: Resource = Resource::CertificateSigningRequest;
 const CALLER: Caller = Caller::System("certificate-controller");

@@ -20,19 +20,16 @@ use trellis_apiserver::keys::KeyState;
 use trellis_apiserver::ops::delete::DeleteArgs;
 use trellis_apiserver::ops::encode::{key_of, kind_of};
 use trellis_apiserver::ops::{ApiError, Change, Ops, Part, Target, WriteOptions, now_millis};
+use trellis_base::leader::while_leading;
+use trellis_base::reader;
+use trellis_base::token_secret::{ACCOUNT_NAME, ACCOUNT_UID, TYPE, annotation};
 use trellis_model::service_account::ROOT_CA_KEY;
 use trellis_model::{Resource, Typed};
 use trellis_proto::tls::Credentials;
 use trellis_store::raft::Leadership;
 use trellis_store::{Command, Compacted, Op, Store, Versioned, WatchFilter, When};
 
-use crate::leader::while_leading;
-use crate::volumes::snapshot;
-
 const CALLER: Caller = Caller::System("tokens-controller");
-pub(crate) const TYPE: &str = "kubernetes.io/service-account-token";
-pub(crate) const ACCOUNT_NAME: &str = "kubernetes.io/service-account.name";
-pub(crate) const ACCOUNT_UID: &str = "kubernetes.io/service-account.uid";
 const NAMESPACE_KEY: &str = "namespace";
 /// How long a new Secret waits for its ServiceAccount, which may come later in the same manifest.
 const ACCOUNT_WAIT: SignedDuration = SignedDuration::from_secs(5);
@@ -63,13 +60,9 @@ pub async fn run(
 }
 
 pub(crate) fn all(store: &Store) -> Vec<Arc<Versioned>> {
-    let mut secrets = snapshot::all(store, Resource::Secret);
+    let mut secrets = reader::all(store, Resource::Secret);
     secrets.retain(|stored| stored.object.index.field("type") == Some(TYPE));
     secrets
-}
-
-pub(crate) fn annotation<'a>(secret: &'a Secret, key: &str) -> Option<&'a str> {
-    secret.metadata.annotations.as_ref()?.get(key).map(String::as_str).filter(|value| !value.is_empty())
 }
 
 impl TokenSecrets {
@@ -127,7 +120,7 @@ impl TokenSecrets {
             return Ok(Progress::Done);
         }
         // While its Namespace is being restored, its ServiceAccount may be about to change.
-        if snapshot::is_paused(self.ops.store(), &stored.key.namespace) {
+        if reader::is_paused(self.ops.store(), &stored.key.namespace) {
             return Ok(Progress::Retry);
         }
         let Some(account) = self.account_of(&secret) else { return self.delete_orphan(stored, &secret).await };
@@ -207,7 +200,7 @@ impl TokenSecrets {
         let mut references = self.decode::<ServiceAccount>(&account)?.secrets.unwrap_or_default();
         let before = references.len();
         references.retain(|reference| reference.name.as_ref() != Some(&deleted.key.name));
-        let is_paused = || snapshot::is_paused(self.ops.store(), &deleted.key.namespace);
+        let is_paused = || reader::is_paused(self.ops.store(), &deleted.key.namespace);
         if references.len() == before || is_paused() || self.ops.store().get(&deleted.key).is_some() {
             return Ok(());
         }

@@ -5,12 +5,12 @@ use trellis_apiserver::admission::{random_uid, stored_in};
 use trellis_apiserver::auth::secret_token::INVALID_SINCE;
 use trellis_apiserver::ops::Sealer;
 use trellis_apiserver::ops::encode::{encode, key_of};
+use trellis_base::token_secret::{ACCOUNT_NAME, ACCOUNT_UID, annotation, keep_current};
 use trellis_model::{AnyObject, Resource, Typed as _};
 use trellis_store::{Op, Store, Versioned, When};
 
 use super::Objects;
-use crate::backup::namespace::tokens::keep_current;
-use crate::pki::token_secrets::{self, ACCOUNT_NAME, ACCOUNT_UID, annotation};
+use crate::pki::token_secrets;
 
 /// A token names its account's UID. An account that was recreated keeps its current UID, and a deleted one gets a new one.
 pub(super) fn renew_accounts(restored: &Store, member: &Objects, sealer: &Sealer) -> anyhow::Result<Vec<Op>> {

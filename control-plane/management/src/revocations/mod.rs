@@ -4,7 +4,7 @@
 //! [`readmitted`] names whoever they cannot keep out: everyone, unless the member's state is known to be the latest.
 
 mod accounts;
-pub(crate) mod readmitted;
+mod readmitted;
 mod records;
 #[cfg(test)]
 mod tests;
@@ -13,10 +13,11 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use anyhow::ensure;
-use trellis_apiserver::names;
 use trellis_apiserver::ops::encode::key_of;
 use trellis_apiserver::ops::{Sealer, now_millis};
 use trellis_apiserver::settings;
+use trellis_base::reader;
+use trellis_base::reader::has_peers;
 use trellis_model::Resource;
 use trellis_model::settings::oidc::ISSUER_URL;
 use trellis_proto::recovery::RestoredAccess;
@@ -24,7 +25,6 @@ use trellis_store::{Command, Key, Op, Store, Versioned};
 
 use self::records::Records;
 use crate::pki::token_secrets;
-use crate::volumes::snapshot;
 
 const MAX_LISTED: usize = 200;
 
@@ -63,7 +63,7 @@ impl Revocations {
             Resource::ClusterRoleBinding,
             Resource::Node,
         ];
-        let found = kinds.into_iter().flat_map(|kind| snapshot::all(member, kind)).chain(token_secrets::all(member));
+        let found = kinds.into_iter().flat_map(|kind| reader::all(member, kind)).chain(token_secrets::all(member));
         Self {
             extent,
             cluster_uid: cluster_uid(member),
@@ -113,11 +113,6 @@ impl Revocations {
         readmitted.truncate(MAX_LISTED);
         Ok(RestoredAccess { kept_revocations: is_latest, readmitted, unlisted })
     }
-}
-
-/// Whether the state is that of a cluster with several members.
-pub fn has_peers(store: &Store) -> bool {
-    store.sys_list(&names::member("")).len() > 1
 }
 
 fn cluster_uid(store: &Store) -> Option<String> {

@@ -8,12 +8,12 @@ use trellis_apiserver::cluster_config::Registration;
 use trellis_apiserver::keys::put;
 use trellis_apiserver::names;
 use trellis_apiserver::ops::encode::encode;
+use trellis_base::token_secret::{ACCOUNT_NAME, ACCOUNT_UID, TYPE, annotation};
 use trellis_model::{AnyObject, Typed as _};
 use trellis_proto::pki;
 use trellis_store::{SysWhen, When};
 
 use super::*;
-use crate::pki::token_secrets::{ACCOUNT_NAME, ACCOUNT_UID, TYPE, annotation};
 
 const NOW_MICROS: u64 = 1_800_000_000_000_000;
 const REVOKED_ADMINISTRATOR: &str = r#"{"revoked_millis": 1, "keys": []}"#;

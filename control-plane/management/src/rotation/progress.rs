@@ -7,6 +7,7 @@ use trellis_apiserver::keys::{KeyState, Kind, Rotation, Step, reseal};
 use trellis_apiserver::ops::encode::key_of;
 use trellis_apiserver::ops::{Ops, now_millis};
 use trellis_apiserver::{front_proxy, names};
+use trellis_base::reader;
 use trellis_model::Resource;
 use trellis_model::service_account::ROOT_CA_CONFIG_MAP;
 use trellis_proto::api::RotationWait;
@@ -14,7 +15,6 @@ use trellis_proto::identity::Identity;
 use trellis_store::Store;
 
 use super::reports::Report;
-use crate::volumes::snapshot;
 
 /// A ConfigMap that the controllers cannot update, because of a webhook for example, delays a rotation only this long.
 const PUBLISH_WITHIN_MILLIS: u64 = 30_000;
@@ -33,8 +33,7 @@ pub(super) fn is_machine(store: &Store, name: &str) -> bool {
 pub(crate) fn participants(store: &Store, kind: Kind) -> Vec<Identity> {
     let members = names_under(store, &names::member(""));
     let locked_out = names_under(store, &names::locked_out(""));
-    let nodes: BTreeSet<String> =
-        snapshot::all(store, Resource::Node).iter().map(|node| node.key.name.clone()).collect();
+    let nodes: BTreeSet<String> = reader::all(store, Resource::Node).iter().map(|node| node.key.name.clone()).collect();
     let mut machines = names_under(store, &names::registration(""));
     machines.extend(nodes.iter().filter(|node| is_machine(store, node)).cloned());
     machines.extend(members.iter().cloned());
@@ -113,7 +112,7 @@ fn stale_config_maps(store: &Store, state: &KeyState) -> usize {
         let (stored, text) = (store.get(&key_of(Resource::ConfigMap, namespace, name)), serde_json::json!(bundle));
         stored.is_some_and(|stored| memchr::memmem::find(&stored.object.json, text.to_string().as_bytes()).is_none())
     };
-    let (bundle, namespaces) = (state.ca_bundle(""), snapshot::all(store, Resource::Namespace));
+    let (bundle, namespaces) = (state.ca_bundle(""), reader::all(store, Resource::Namespace));
     let copies = namespaces.iter().filter(|namespace| lacks(&namespace.key.name, ROOT_CA_CONFIG_MAP, &bundle));
     let front_proxy = front_proxy::certificate(store).unwrap_or_default();
     copies.count() + usize::from(lacks("kube-system", "extension-apiserver-authentication", &front_proxy))

@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::Node;
 use tokio::time::timeout;
 use trellis_apiserver::keys::Kind;
 use trellis_apiserver::ops::ApiError;
+use trellis_base::reader::{is_ready, list};
 use trellis_controllers::nodes::subscriber::socket_path;
 use trellis_proto::api::{DaemonVersion, NodeVersions, StatusRequest};
 use trellis_proto::client::Connection;
@@ -22,7 +23,6 @@ use trellis_store::raft::Member;
 
 use crate::ClusterOps;
 use crate::rotation::progress::participants;
-use crate::volumes::snapshot::{is_ready, list};
 
 const ASK_TIMEOUT: Duration = Duration::from_secs(3);
 const RUNTIME_PREFIX: &str = "trellis://";

@@ -1,8 +1,8 @@
 //! For services that pass calls on to node agents.
 
 use tonic::Status;
-use trellis_management::agents::{self, AgentError};
-pub use trellis_management::agents::{Agents, Dial, PodAgent};
+use trellis_base::agents::{self, AgentError};
+pub use trellis_base::agents::{Agents, Dial, PodAgent};
 use trellis_model::k8s_openapi::api::core::v1::Pod;
 
 use super::status::{agent_status, status};

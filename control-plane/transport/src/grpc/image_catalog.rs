@@ -2,7 +2,7 @@
 
 use tonic::{Request, Response, Status};
 use trellis_apiserver::auth::Caller;
-use trellis_management::agents::Agents;
+use trellis_base::agents::Agents;
 use trellis_management::images::ImageOps;
 use trellis_proto::api::image_catalog_server::ImageCatalog;
 use trellis_proto::api::{

@@ -3,7 +3,7 @@
 use futures::{StreamExt as _, stream};
 use tonic::{Request, Response, Status, Streaming};
 use trellis_apiserver::ops::ApiError;
-use trellis_management::agents::AgentError;
+use trellis_base::agents::AgentError;
 use trellis_proto::api;
 use trellis_proto::api::image_pruning_client::ImagePruningClient;
 use trellis_proto::api::image_pruning_server::ImagePruning;

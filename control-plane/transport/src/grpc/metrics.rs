@@ -2,9 +2,9 @@
 
 use tonic::{Request, Response, Status};
 use trellis_apiserver::auth::{Access, ResourceAccess};
-use trellis_management::agents::Agents;
-use trellis_management::agents::samples::collect;
-pub use trellis_management::agents::samples::sample_source;
+use trellis_base::agents::Agents;
+use trellis_management::samples::collect;
+pub use trellis_management::samples::sample_source;
 use trellis_proto::api::metrics_server::Metrics;
 use trellis_proto::api::{SampleReply, SampleRequest};
 

@@ -5,7 +5,7 @@ use tonic::{Request, Response, Status};
 use trellis_apiserver::auth::Caller;
 use trellis_apiserver::ops::{ApiError, Part, Target, WriteOptions};
 use trellis_apiserver::virtual_ips::{HolderReport, record_holder};
-use trellis_management::agents::flows;
+use trellis_management::flows;
 use trellis_model::Resource;
 use trellis_model::tunnel::{MAX_NODE_ANNOTATION_BYTES, NODE_ANNOTATION, NodeTunnel};
 use trellis_proto::api::dual_stack_flows_server::DualStackFlows;

@@ -12,7 +12,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 use trellis_apiserver::auth::Caller;
 use trellis_apiserver::ops::{ApiError, Target, WriteOptions};
-use trellis_management::agents::streams::{DELIVERY_TIMEOUT, FLUSH, Process};
+use trellis_base::agents::streams::{DELIVERY_TIMEOUT, FLUSH, Process};
 use trellis_model::Resource;
 use trellis_proto::api;
 use trellis_proto::api::pods_client::PodsClient;

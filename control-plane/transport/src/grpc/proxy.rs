@@ -8,7 +8,7 @@
 
 use futures::{Stream, StreamExt as _, stream};
 use tonic::Status;
-pub use trellis_management::agents::breakable;
+pub use trellis_base::agents::breakable;
 
 /// The first message, changed, and then the others as they come. Where the caller's connection
 /// breaks, this stalls instead of ending.

@@ -4,7 +4,6 @@
 use futures::StreamExt as _;
 use tonic::{Request, Response, Status, Streaming};
 use trellis_apiserver::auth::Caller;
-use trellis_management::volumes::{CONTENT, LOCATION, MAX_VOLUMES_PER_RESTORE};
 use trellis_proto::api::restore_checks_server::RestoreChecks;
 use trellis_proto::api::restore_volume::State;
 use trellis_proto::api::restores_server::Restores;
@@ -14,6 +13,7 @@ use trellis_proto::api::{
     VolumeSummary,
 };
 use trellis_proto::identity::Identity;
+use trellis_storage::volumes::{CONTENT, LOCATION, MAX_VOLUMES_PER_RESTORE};
 
 use super::proxy;
 use super::status::{status, volume_status};

@@ -3,11 +3,11 @@
 use prost::Message as _;
 use tonic::{Code, Status};
 use trellis_apiserver::ops::{ApiError, fitting};
-use trellis_management::agents::AgentError;
-use trellis_management::backup::BackupError;
-use trellis_management::volumes::VolumeError;
+use trellis_base::agents::AgentError;
 use trellis_model::FieldError;
 use trellis_proto::api::{Cause, StatusDetails};
+use trellis_storage::backup::BackupError;
+use trellis_storage::volumes::VolumeError;
 
 /// Of a status' text: it travels in a header, three bytes for some characters, and clients take 60 KiB of headers.
 const MAX_MESSAGE_BYTES: usize = 12 * 1024;
@@ -101,8 +101,8 @@ fn classify(error: &ApiError) -> (Code, &'static str) {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, missing_docs)]
-    use trellis_management::volumes::Refusal;
     use trellis_model::Resource;
+    use trellis_storage::volumes::Refusal;
 
     use super::*;
 

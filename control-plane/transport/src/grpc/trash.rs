@@ -12,7 +12,6 @@ use tonic::{Request, Response, Status};
 use trellis_apiserver::audit;
 use trellis_apiserver::auth::{Caller, access_to};
 use trellis_apiserver::ops::Target;
-use trellis_management::volumes::{MAX_UNDELETED_VOLUMES, TrashAccess};
 use trellis_model::Resource;
 use trellis_proto::api::volume_trash_server::VolumeTrash;
 use trellis_proto::api::{
@@ -20,6 +19,7 @@ use trellis_proto::api::{
     UndeleteReply, UndeleteRequest,
 };
 use trellis_proto::identity::Identity;
+use trellis_storage::volumes::{MAX_UNDELETED_VOLUMES, TrashAccess};
 
 use super::login::authorized;
 use super::status::volume_status;

@@ -13,7 +13,6 @@ use tonic::{Request, Response, Status, Streaming};
 use trellis_apiserver::admission::stored;
 use trellis_apiserver::auth::{Caller, access_to};
 use trellis_apiserver::ops::Target;
-use trellis_management::volumes::{CONTENT, LOCATION, MAX_VOLUMES_PER_EXPORT, VolumeOps};
 use trellis_model::{Resource, storage};
 use trellis_proto::api::volumes_server::Volumes;
 use trellis_proto::api::{
@@ -21,6 +20,7 @@ use trellis_proto::api::{
     ImportVolumeRequest, InspectVolumeRequest, MoveVolumeReply, MoveVolumeRequest, VolumeChunk, VolumeSummary,
     VolumeUsage,
 };
+use trellis_storage::volumes::{CONTENT, LOCATION, MAX_VOLUMES_PER_EXPORT, VolumeOps};
 
 use super::login::{authorized, refuse_nodes};
 use super::proxy;

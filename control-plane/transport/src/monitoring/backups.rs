@@ -1,8 +1,8 @@
 //! The results of scheduled backups. They are replicated, so every member reports the same values.
 
 use trellis_apiserver::settings;
-use trellis_management::backup::schedule::{Active, Record};
 use trellis_proto::monitoring::Metrics;
+use trellis_storage::backup::schedule::{Active, Record};
 use trellis_store::Store;
 
 pub(super) fn collect(store: &Store, metrics: &mut Metrics) {

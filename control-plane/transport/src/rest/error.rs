@@ -7,7 +7,7 @@ use http::{HeaderValue, StatusCode, header};
 use serde_json::{Value, json};
 use tonic::Code;
 use trellis_apiserver::ops::{ApiError, WriteOptions, fitting};
-use trellis_management::agents::AgentError;
+use trellis_base::agents::AgentError;
 use trellis_model::FieldError;
 
 use super::protobuf::encode::EncodeError;

@@ -7,7 +7,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use trellis_apiserver::auth::Caller;
 use trellis_apiserver::ops::{ApiError, SelectArgs, Target};
-use trellis_management::agents::samples::collect;
+use trellis_management::samples::collect;
 use trellis_model::Resource;
 use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use trellis_model::k8s_openapi::jiff::Timestamp;

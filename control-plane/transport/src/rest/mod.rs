@@ -47,7 +47,7 @@ pub use router::router;
 pub use streams::spdy::frame as spdy_frame;
 use tokio_util::sync::CancellationToken;
 use trellis_apiserver::ops::Ops;
-use trellis_management::agents::Agents;
+use trellis_base::agents::Agents;
 use trellis_management::aggregation::Aggregator;
 use trellis_store::raft::Consensus;
 pub use versions::ALTERNATE_VERSIONS;

@@ -4,9 +4,9 @@
 use std::io::{Cursor, Read};
 
 use sha2::{Digest, Sha256};
+use trellis_backup::format::{Cost, Error, Intact, Writer};
 use trellis_proto::api::backup_part::Part;
 use trellis_proto::api::{BackupEnd, BackupHead, BackupVolume, BackupVolumeEnd};
-use trellis_proto::backup::{Cost, Error, Intact, Writer};
 
 const PASSPHRASE: &[u8] = b"passphrase";
 const MANIFEST: &str = r#"{"version":1,"release":"","cluster_name":"","unix_seconds":0,"revision":0,"objects":0,

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tonic::Status;
+use trellis_backup::format::Volume;
 use trellis_model::k8s_openapi::api::core::v1::Pod;
 use trellis_model::names;
 use trellis_proto::api::backup_volume_end::State;
@@ -21,7 +22,6 @@ use trellis_proto::api::namespace_restore_claim::Data;
 use trellis_proto::api::namespace_restore_options::Step;
 use trellis_proto::api::restore_status::Phase;
 use trellis_proto::api::{NamespaceRestoreOptions, NamespaceRestorePlan, VerifyNamespaceRequest};
-use trellis_proto::backup::Volume;
 
 use self::client::{Client, Outcome};
 use self::report::Report;

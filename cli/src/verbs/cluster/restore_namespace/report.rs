@@ -2,10 +2,10 @@
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
+use trellis_backup::format::Volume;
 use trellis_proto::api::namespace_restore_change::Action;
 use trellis_proto::api::namespace_restore_claim::Data;
 use trellis_proto::api::{NamespaceRestoreClaim, NamespaceRestorePlan};
-use trellis_proto::backup::Volume;
 
 use crate::error::CliError;
 use crate::output::escaped;

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
+use trellis_backup::format::Volume;
 use trellis_model::backup::{AWAITED_NODE, UNLOCATED, awaits_restore, unlocated_since};
 use trellis_model::k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use trellis_model::{conditions, storage};
-use trellis_proto::backup::Volume;
 
 use super::{Args, await_scheduling};
 use crate::error::CliError;

@@ -1,7 +1,7 @@
 //! Keeps a restore from putting back only some replicas of a StatefulSet.
 
+use trellis_backup::format::Volume;
 use trellis_proto::api::backup_volume_end::State;
-use trellis_proto::backup::Volume;
 
 use crate::error::CliError;
 use crate::output::escaped;

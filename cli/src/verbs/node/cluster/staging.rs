@@ -6,7 +6,7 @@ use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, Mode, OFlags};
-use trellis_proto::backup::Partial;
+use trellis_backup::format::Partial;
 use trellis_proto::recovery::{REQUEST_FILE, SNAPSHOT_FILE};
 
 use crate::error::{CliError, about};

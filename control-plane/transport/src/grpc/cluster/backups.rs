@@ -8,16 +8,16 @@ use tonic::{Request, Response, Status, Streaming};
 use trellis_apiserver::auth::Caller;
 use trellis_apiserver::ops::ApiError;
 use trellis_apiserver::settings;
-use trellis_management::backup::Requester;
-use trellis_management::backup::copies::StoreError;
-use trellis_management::backup::schedule::{Active, Omitted, Record, Run};
-use trellis_management::backup::scheduled::Scheduler;
 use trellis_proto::api::backup_copies_server::BackupCopies;
 use trellis_proto::api::scheduled_backups_server::ScheduledBackups;
 use trellis_proto::api::{self, backups_server::Backups};
 use trellis_proto::identity::Identity;
+use trellis_storage::backup::Requester;
+use trellis_storage::backup::copies::StoreError;
+use trellis_storage::backup::schedule::{Active, Omitted, Record, Run};
+use trellis_storage::backup::scheduled::Scheduler;
 
-use super::ClusterService;
+use super::{ClusterService, backup_source};
 use crate::grpc::status::{backup_status, status};
 use crate::limits::forbidden;
 
@@ -28,7 +28,7 @@ impl Backups for ClusterService {
     async fn create(&self, request: Request<api::CreateBackupRequest>) -> Result<Response<Self::CreateStream>, Status> {
         let call = self.admin_call(&request, "making a backup")?;
         let slot = self.backup_slot()?;
-        let (request, source) = (request.into_inner(), self.cluster.backup_source());
+        let (request, source) = (request.into_inner(), backup_source(&self.cluster));
         let snapshot = source.snapshot(request).await.map_err(status)?;
         tracing::info!(caller = call.name, revision = snapshot.manifest.revision, request.volumes, "sending a backup");
         let requester = Requester::client(Caller::Peer(Identity::Admin(call.name.clone())));

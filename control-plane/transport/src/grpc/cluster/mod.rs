@@ -23,6 +23,7 @@ use trellis_proto::pki::{CertificateAuthority, Key};
 use trellis_proto::server::{PeerInfo, peer};
 use trellis_proto::tls::Credentials;
 use trellis_proto::{TEST_WRITE_METADATA, api, round_trips};
+use trellis_storage::backup::Source;
 use trellis_store::raft::Consensus;
 
 use crate::grpc::status::status;
@@ -149,5 +150,13 @@ impl Cluster for ClusterService {
         let Caller::Peer(identity) = &caller else { return Err(forbidden(&caller, "renewing a certificate")) };
         let renewed = self.cluster.renew_certificate(identity, peer(&request), &request.get_ref().csr).await;
         renewed.map(Response::new).map_err(status)
+    }
+}
+
+fn backup_source(cluster: &ClusterOps) -> Source {
+    Source {
+        ops: cluster.ops().clone(),
+        credentials: cluster.credentials().clone(),
+        gossip_key: cluster.gossip_key().clone(),
     }
 }

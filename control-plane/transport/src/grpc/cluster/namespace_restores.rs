@@ -6,9 +6,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio_stream::{Stream, StreamExt as _};
 use tonic::{Request, Response, Status, Streaming};
-use trellis_management::backup::namespace;
 use trellis_proto::api::namespace_restore_operations_server::NamespaceRestoreOperations;
 use trellis_proto::api::{self, namespace_restores_server::NamespaceRestores};
+use trellis_storage::backup::namespace;
 
 use super::ClusterService;
 use crate::grpc::status::status;

@@ -9,15 +9,15 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 use trellis_apiserver::auth::Caller;
 use trellis_apiserver::ops::ApiError;
-use trellis_management::backup::Chunks;
 use trellis_management::pki::{Evidence, Holder, UnknownName};
 use trellis_proto::api::{self, recovery_server::Recovery};
 use trellis_proto::identity::Identity;
 use trellis_proto::recovery::Manifest;
 use trellis_proto::server::peer;
+use trellis_storage::backup::Chunks;
 use trellis_store::snapshot::Capture;
 
-use super::ClusterService;
+use super::{ClusterService, backup_source};
 use crate::grpc::status::status;
 use crate::limits::{Permit, forbidden};
 
@@ -79,7 +79,7 @@ impl Recovery for ClusterService {
         let call = self.admin_call(&request, "making a backup")?;
         let slot = self.backup_slot()?;
         let request = api::CreateBackupRequest { stale: request.get_ref().stale, ..Default::default() };
-        let snapshot = self.cluster.backup_source().snapshot(request).await.map_err(status)?;
+        let snapshot = backup_source(&self.cluster).snapshot(request).await.map_err(status)?;
         tracing::info!(caller = call.name, revision = snapshot.manifest.revision, "sending a backup");
         let (sender, chunks) = mpsc::channel(2);
         tokio::task::spawn_blocking(move || {

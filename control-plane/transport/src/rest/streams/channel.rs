@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-pub(super) use trellis_management::agents::streams::Input;
+pub(super) use trellis_base::agents::streams::Input;
 
 use super::spdy::frame::{self, MAX_DATA_BYTES};
 

@@ -8,7 +8,7 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use tokio::sync::mpsc;
 use trellis_apiserver::auth::Caller;
-use trellis_management::agents::streams::{self, Call, Port};
+use trellis_base::agents::streams::{self, Call, Port};
 use trellis_proto::api::PortForwardData;
 use trellis_proto::client;
 

@@ -7,7 +7,7 @@ use http::header::{CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 use http::{HeaderValue, StatusCode};
 use jiff::Timestamp;
 use tonic::{Status, Streaming};
-use trellis_management::agents::{AgentError, container};
+use trellis_base::agents::{AgentError, container};
 use trellis_model::field::{FieldError, Path};
 use trellis_proto::api::pods_client::PodsClient;
 use trellis_proto::api::{LogChunk, LogsRequest};

@@ -14,7 +14,7 @@ mod upgrade;
 
 use http::Method;
 pub(super) use proxy::{forwarded, splice};
-use trellis_management::agents::streams::Process;
+use trellis_base::agents::streams::Process;
 pub(super) use upgrade::{Upgrade, elements, is_websocket};
 
 use super::{Error, Request, Response, Result, Route, State};

@@ -19,7 +19,7 @@ use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig
 use tokio_tungstenite::tungstenite::{self, Message, handshake::derive_accept_key};
 use tokio_util::codec::{BytesCodec, Framed};
 use tokio_util::sync::CancellationToken;
-use trellis_management::agents::streams::DELIVERY_TIMEOUT;
+use trellis_base::agents::streams::DELIVERY_TIMEOUT;
 
 use super::encoding::Encoding;
 use super::spdy::frame;

@@ -14,7 +14,7 @@ use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
-use trellis_management::agents::tunnel;
+use trellis_base::agents::tunnel;
 
 use crate::rest::{Error, Request, Response, Result, Route, State};
 

@@ -4,7 +4,7 @@ use http::StatusCode;
 use rand::seq::IndexedRandom as _;
 use trellis_apiserver::admission::stored;
 use trellis_apiserver::ops::{ApiError, Ops};
-use trellis_management::agents::streams::Port;
+use trellis_base::agents::streams::Port;
 use trellis_management::outbound::resolve::{self, Backend, ResolveError};
 use trellis_model::k8s_openapi::api::core::v1::Pod;
 use trellis_model::{Resource, Typed};

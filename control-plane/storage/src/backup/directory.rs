@@ -1,0 +1,70 @@
+//! The directory of scheduled backups.
+
+use std::fs::{self, DirBuilder};
+use std::io;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::PathBuf;
+
+use trellis_s3::Listed;
+
+use super::retention::{Kind, Names};
+
+/// It may hold other files.
+#[derive(Debug, Clone)]
+pub(super) struct Directory {
+    pub path: PathBuf,
+    /// It is in the data directory, so it shares its disk with the log and the Pods.
+    pub is_default: bool,
+}
+
+impl Directory {
+    /// Creates it, and removes what a crash has left of this cluster's backups.
+    pub fn prepare(&self, names: &Names) -> io::Result<()> {
+        DirBuilder::new().recursive(true).mode(0o700).create(&self.path)?;
+        let mut partial = self.list()?.into_iter().filter(|file| names.kind_of(&file.name) == Some(Kind::Partial));
+        partial.try_for_each(|file| self.remove(&file.name))
+    }
+
+    /// The regular files.
+    pub fn list(&self) -> io::Result<Vec<Listed>> {
+        let mut files = Vec::new();
+        for entry in fs::read_dir(&self.path)? {
+            let entry = entry?;
+            if let (Ok(name), Ok(metadata)) = (entry.file_name().into_string(), entry.metadata())
+                && metadata.is_file()
+            {
+                files.push(Listed { name, bytes: metadata.len() });
+            }
+        }
+        Ok(files)
+    }
+
+    pub fn remove(&self, name: &str) -> io::Result<()> {
+        fs::remove_file(self.path.join(name))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use trellis_backup::format::Partial;
+
+    use super::*;
+
+    #[test]
+    fn only_this_clusters_partial_files_are_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        let directory = Directory { path: dir.path().to_owned(), is_default: true };
+        let (ours, theirs) = (Names::of_cluster("our CA"), Names::of_cluster("their CA"));
+        let file = |names: &Names| dir.path().join(names.name(jiff::Timestamp::UNIX_EPOCH, Kind::Complete));
+        fs::write(file(&ours), "").unwrap();
+        let _in_progress = Partial::create(&file(&theirs)).unwrap();
+        let files =
+            || std::collections::BTreeSet::from_iter(directory.list().unwrap().into_iter().map(|file| file.name));
+        let before = files();
+        let _crashed = Partial::create(&file(&ours)).unwrap();
+        assert_eq!(files().len(), 3);
+        directory.prepare(&ours).unwrap();
+        assert_eq!(files(), before);
+    }
+}

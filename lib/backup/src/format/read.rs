@@ -1,0 +1,255 @@
+use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::sync::Arc;
+
+use prost::Message;
+use ring::digest::{Context, Digest, SHA256};
+use trellis_proto::passphrase::variants;
+use trellis_proto::pki::{self, PkiError};
+use trellis_proto::recovery::{self, Manifest};
+use zeroize::Zeroizing;
+
+use super::checksum::Checksum;
+use super::{
+    CHECKSUM_BYTES, Cipher, Contents, Error, HEADER_BYTES, MAGIC, MAX_RECORD_BYTES, Position, VERSION_WITH_VOLUMES,
+    VERSION_WITHOUT_VOLUMES, Volume,
+};
+
+/// A file that begins like a backup.
+pub struct Unverified<R> {
+    input: R,
+    header: [u8; HEADER_BYTES],
+    checksum_offset: u64,
+}
+
+impl<R: Read + Seek> Unverified<R> {
+    /// Reads the header.
+    pub fn open(mut input: R) -> Result<Self, Error> {
+        let length = input.seek(SeekFrom::End(0))?;
+        input.rewind()?;
+        let mut start = Vec::new();
+        input.by_ref().take(HEADER_BYTES as u64).read_to_end(&mut start)?;
+        if !start.starts_with(MAGIC) {
+            return Err(Error::NotABackup);
+        }
+        let covered = length.checked_sub(CHECKSUM_BYTES as u64).filter(|covered| *covered >= HEADER_BYTES as u64);
+        let (Ok(header), Some(checksum_offset)) = (<[u8; HEADER_BYTES]>::try_from(start), covered) else {
+            return Err(Error::Damaged("the file is truncated".into()));
+        };
+        if ![VERSION_WITHOUT_VOLUMES, VERSION_WITH_VOLUMES].contains(&header[7]) {
+            verify_checksum(&mut input, checksum_offset)?;
+            return Err(Error::Format(header[7].into()));
+        }
+        Ok(Self { input, header, checksum_offset })
+    }
+
+    /// Verifies the checksum and authenticates every record, in one pass over an intact file.
+    ///
+    /// Tries each of the passphrase's [`variants`].
+    pub fn unlock(mut self, passphrase: &[u8]) -> Result<(Contents, Reader<R>), Error> {
+        let mut result = self.authenticate(passphrase);
+        if !matches!(result, Ok(_) | Err(Error::Io(_))) {
+            // Damage can look like a wrong passphrase.
+            verify_checksum(&mut self.input, self.checksum_offset)?;
+        }
+        for variant in variants(passphrase).iter().skip(1) {
+            if matches!(result, Err(Error::WrongPassphrase)) {
+                result = self.authenticate(variant);
+            }
+        }
+        let (contents, cipher) = result?;
+        Ok((contents, Reader { input: self.input, cipher, position: Position::FIRST }))
+    }
+
+    fn authenticate(&mut self, passphrase: &[u8]) -> Result<(Contents, Arc<Cipher>), Error> {
+        let cipher = Arc::new(Cipher::new(self.header, passphrase)?);
+        let checksum = Checksum::start()?;
+        checksum.update(self.header.to_vec())?;
+        self.input.seek(SeekFrom::Start(Position::FIRST.offset))?;
+        let records = self.input.by_ref().take(self.checksum_offset - Position::FIRST.offset);
+        let mut reader = Reader { input: Checksummed { input: records, checksum }, cipher, position: Position::FIRST };
+        let manifest = serde_json::from_slice::<Manifest>(&reader.secret_record()?);
+        let manifest = manifest.map_err(|error| Error::Damaged(format!("manifest: {error}")))?;
+        if manifest.version > recovery::VERSION {
+            return Err(Error::Format(manifest.version));
+        }
+        reader.copy_data(&mut io::sink())?;
+        let lists_volumes = self.header[7] == VERSION_WITH_VOLUMES || reader.position.offset < self.checksum_offset;
+        let volumes = if lists_volumes { Some(reader.volumes()?) } else { None };
+        // A later release may append records.
+        io::copy(&mut reader.input, &mut io::sink())?;
+        let Reader { input: Checksummed { checksum, .. }, cipher, .. } = reader;
+        expect_checksum(&mut self.input, &checksum.finish()?)?;
+        Ok((Contents { manifest, volumes }, cipher))
+    }
+}
+
+struct Checksummed<R> {
+    input: R,
+    checksum: Checksum,
+}
+
+impl<R: Read> Read for Checksummed<R> {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        let length = self.input.read(out)?;
+        self.checksum.update(out[..length].to_vec())?;
+        Ok(length)
+    }
+}
+
+fn verify_checksum(input: &mut (impl Read + Seek), checksum_offset: u64) -> Result<(), Error> {
+    input.rewind()?;
+    let mut checksum = Context::new(&SHA256);
+    let mut buffer = vec![0; MAX_RECORD_BYTES];
+    for offset in (0..checksum_offset).step_by(MAX_RECORD_BYTES) {
+        let piece = &mut buffer[..(checksum_offset - offset).min(MAX_RECORD_BYTES as u64) as usize];
+        input.read_exact(piece)?;
+        checksum.update(piece);
+    }
+    expect_checksum(input, &checksum.finish())
+}
+
+fn expect_checksum(input: &mut impl Read, computed: &Digest) -> Result<(), Error> {
+    let mut stored = [0; CHECKSUM_BYTES];
+    input.read_exact(&mut stored)?;
+    if computed.as_ref() != stored {
+        return Err(Error::Damaged("its checksum does not match, so the file is truncated or corrupt".into()));
+    }
+    Ok(())
+}
+
+/// A backup whose checksum is correct. With the passphrase at hand, [`Unverified::unlock`] saves a pass.
+pub struct Intact<R> {
+    file: Unverified<R>,
+}
+
+impl<R: Read + Seek> Intact<R> {
+    /// Reads the whole file.
+    pub fn check(input: R) -> Result<Self, Error> {
+        let mut file = Unverified::open(input)?;
+        verify_checksum(&mut file.input, file.checksum_offset)?;
+        Ok(Self { file })
+    }
+
+    /// Reads the whole file again, and authenticates every record.
+    pub fn unlock(self, passphrase: &[u8]) -> Result<(Contents, Reader<R>), Error> {
+        self.file.unlock(passphrase)
+    }
+}
+
+/// A backup that was decrypted once without an error.
+pub struct Reader<R> {
+    input: R,
+    cipher: Arc<Cipher>,
+    position: Position,
+}
+
+/// The decrypted archive of one volume.
+pub struct VolumeData<R> {
+    reader: Reader<R>,
+    record: Vec<u8>,
+    consumed: usize,
+    ended: bool,
+}
+
+impl<R: Read + Seek> Read for VolumeData<R> {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        if self.consumed == self.record.len() && !self.ended {
+            self.record = self.reader.record().map_err(io::Error::other)?;
+            self.consumed = 0;
+            self.ended = self.record.is_empty();
+        }
+        let length = (&self.record[self.consumed..]).read(out)?;
+        self.consumed += length;
+        Ok(length)
+    }
+}
+
+impl<R: Read + Seek> Reader<R> {
+    /// Writes the store's snapshot to `out`.
+    pub fn copy_snapshot(&mut self, out: &mut impl Write) -> Result<(), Error> {
+        self.seek(Position::FIRST)?;
+        self.secret_record()?;
+        self.copy_data(out).map(drop)
+    }
+
+    /// Reads the store's snapshot from `input`, which is the same file opened again.
+    pub fn snapshot_data<I: Read + Seek>(&self, input: I) -> Result<impl Read + use<I, R>, Error> {
+        let mut reader = Reader { input, cipher: Arc::clone(&self.cipher), position: Position::FIRST };
+        reader.seek(Position::FIRST)?;
+        reader.record()?;
+        Ok(VolumeData { reader, record: Vec::new(), consumed: 0, ended: false })
+    }
+
+    /// Reads a volume's archive from `input`, which is the same file opened again.
+    pub fn volume_data<I: Read + Seek>(&self, input: I, volume: &Volume) -> Result<VolumeData<I>, Error> {
+        let mut reader = Reader { input, cipher: Arc::clone(&self.cipher), position: volume.data };
+        reader.seek(volume.data)?;
+        Ok(VolumeData { reader, record: Vec::new(), consumed: 0, ended: false })
+    }
+
+    fn seek(&mut self, position: Position) -> io::Result<()> {
+        self.position = position;
+        self.input.seek(SeekFrom::Start(position.offset)).map(drop)
+    }
+}
+
+impl<R: Read> Reader<R> {
+    /// Copies up to the next empty record, and returns the number of bytes.
+    fn copy_data(&mut self, out: &mut impl Write) -> Result<u64, Error> {
+        let mut bytes = 0;
+        loop {
+            let data = self.record()?;
+            if data.is_empty() {
+                return Ok(bytes);
+            }
+            out.write_all(&data)?;
+            bytes += data.len() as u64;
+        }
+    }
+
+    fn volumes(&mut self) -> Result<Vec<Volume>, Error> {
+        let mut volumes = Vec::new();
+        loop {
+            let id = self.record()?;
+            if id.is_empty() {
+                return Ok(volumes);
+            }
+            let data = self.position;
+            let bytes = self.copy_data(&mut io::sink())?;
+            let end = self.record()?;
+            volumes.push(Volume { id: decode(&id)?, end: decode(&end)?, bytes, data });
+        }
+    }
+
+    /// Only the manifest holds keys in the clear, and wiping a record takes longer than decrypting it.
+    fn record(&mut self) -> Result<Vec<u8>, Error> {
+        Ok(std::mem::take(&mut *self.secret_record()?))
+    }
+
+    fn secret_record(&mut self) -> Result<Zeroizing<Vec<u8>>, Error> {
+        let number = self.position.records_before + 1;
+        let damaged = || Error::Damaged(format!("record {number} is missing or was modified"));
+        let mut read = |into: &mut [u8]| match self.input.read_exact(into) {
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(damaged()),
+            other => Ok(other?),
+        };
+        let mut length = [0; 4];
+        read(&mut length)?;
+        let length = u32::from_le_bytes(length) as usize;
+        if length > MAX_RECORD_BYTES {
+            return Err(damaged());
+        }
+        let mut sealed = vec![0; length];
+        read(&mut sealed)?;
+        let context = self.cipher.context(self.position);
+        self.position.advance(length);
+        pki::open(&self.cipher.key, &context, &sealed).map_err(|error| match error {
+            PkiError::WrongKey { .. } if number == 1 => Error::WrongPassphrase,
+            _ => damaged(),
+        })
+    }
+}
+
+fn decode<M: Message + Default>(record: &[u8]) -> Result<M, Error> {
+    M::decode(record).map_err(|error| Error::Damaged(format!("the list of volumes: {error}")))
+}
