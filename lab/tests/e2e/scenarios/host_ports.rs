@@ -1,12 +1,13 @@
 //! `trellis-lab expose host/NAME`: Pods of an offline lab reach servers that the test runs on the loopback interface.
 
 use std::{
-    io::{BufRead, BufReader, Write},
-    net::TcpListener,
+    io::{BufRead, BufReader, ErrorKind, Write},
+    net::{Ipv4Addr, Ipv6Addr, TcpListener},
     thread,
 };
 
 use serde_json::json;
+use tokio::net::TcpSocket;
 use trellis_lab_core::{backend::Backend, cluster::workload::web};
 
 use crate::{
@@ -34,6 +35,20 @@ fn serve(listener: TcpListener, text: &'static str) -> u16 {
 
 fn serve_on_loopback(text: &'static str) -> u16 {
     serve(TcpListener::bind("127.0.0.1:0").unwrap(), text)
+}
+
+/// `expose` tries 127.0.0.1 first, where another process may listen on the port that the kernel picks for ::1. So this also
+/// returns a socket that occupies the port there, and refuses connections. `None` without IPv6.
+fn listen_only_on_ipv6() -> Option<(TcpListener, TcpSocket)> {
+    until("a port that is free in both families", || {
+        let reserved = TcpSocket::new_v4().unwrap();
+        reserved.bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+        match TcpListener::bind((Ipv6Addr::LOCALHOST, reserved.local_addr().unwrap().port())) {
+            Ok(listener) => Ok(Some((listener, reserved))),
+            Err(error) if error.kind() == ErrorKind::AddrInUse => Err(error.to_string()),
+            Err(_) => Ok(None),
+        }
+    })
 }
 
 fn start_client(cluster: &Cluster, node: &str) {
@@ -73,7 +88,7 @@ fn on_request(cluster: &mut Cluster) -> Outcome {
     expose(&format!("host/dev {second}")).ok();
     assert_answer(cluster, "n2", &format!("http://dev:{second}"), "second");
     assert!(expose("").ok().contains(&format!(":80 -> host/dev port {first} on this machine")));
-    if let Ok(listener) = TcpListener::bind("[::1]:0") {
+    if let Some((listener, _reserved)) = listen_only_on_ipv6() {
         expose(&format!("host/dev {}:6", serve(listener, "IPv6"))).ok();
         assert_answer(cluster, "n2", "http://dev:6", "IPv6");
     }
