@@ -54,13 +54,13 @@ fn warning(reason: Reason, cause: impl Into<String>, fix: impl Into<String>) -> 
 }
 
 fn not_checked(what: &str, error: &Status) -> Vec<Finding> {
-    let fix = match error.code() {
+    let (why, fix) = match error.code() {
         // A release that lacks the call lacks the feature.
         Code::Unimplemented => return Vec::new(),
-        Code::PermissionDenied => "ask as an administrator",
-        _ => "repair the control plane if it has a problem, and ask again",
+        Code::PermissionDenied => ("you lack the right to read that", "ask as an administrator"),
+        _ => (error.message(), "repair the control plane if it has a problem, and ask again"),
     };
-    vec![warning(Reason::NotChecked, format!("cannot check {what}: {}", error.message()), fix)]
+    vec![warning(Reason::NotChecked, format!("cannot check {what}: {why}"), fix)]
 }
 
 fn of_control_plane(status: &StatusReply, sources: &Sources, now: Timestamp) -> Vec<Finding> {

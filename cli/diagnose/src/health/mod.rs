@@ -59,6 +59,14 @@ impl Health {
         Self::judge(status, Sources::read(conn, status).await, Timestamp::now())
     }
 
+    /// Like [`Health::check`], for a view that stays open. A right that the user lacks is no problem of the cluster, so
+    /// those sources are named separately.
+    pub async fn check_permitted(conn: &Connection, status: &StatusReply) -> (Self, Vec<&'static str>) {
+        let mut sources = Sources::read(conn, status).await;
+        let forbidden = sources.skip_forbidden();
+        (Self::judge(status, sources, Timestamp::now()), forbidden)
+    }
+
     /// Judges only these, and asks nothing.
     pub fn of_members_and_nodes(status: &StatusReply, nodes: Vec<Node>) -> Self {
         Self::judge(status, Sources { nodes: Ok(nodes), ..Sources::nothing_wrong() }, Timestamp::now())

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tonic::metadata::MetadataValue;
-use tonic::{Request, Status};
+use tonic::{Code, Request, Status};
 use trellis_client::Api;
 use trellis_model::k8s_openapi::api::core::v1::Node;
 use trellis_proto::TEST_WRITE_METADATA;
@@ -52,6 +52,25 @@ impl Sources {
         );
         Self { test_write, certificates, nodes, backups, upgrade }
     }
+
+    /// Takes the sources that the user may not read for healthy, and names them.
+    pub(crate) fn skip_forbidden(&mut self) -> Vec<&'static str> {
+        let sources = [
+            ("writes", skip_if_forbidden(&mut self.test_write)),
+            ("certificates", skip_if_forbidden(&mut self.certificates)),
+            ("nodes", skip_if_forbidden(&mut self.nodes)),
+            ("backups", skip_if_forbidden(&mut self.backups)),
+        ];
+        sources.into_iter().filter(|(_, is_skipped)| *is_skipped).map(|(name, _)| name).collect()
+    }
+}
+
+fn skip_if_forbidden<T: Default>(source: &mut Result<T, Status>) -> bool {
+    let is_forbidden = source.as_ref().is_err_and(|error| error.code() == Code::PermissionDenied);
+    if is_forbidden {
+        *source = Ok(T::default());
+    }
+    is_forbidden
 }
 
 async fn in_time<T>(read: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {

@@ -114,6 +114,17 @@ fn no_unreadable_source_passes_for_healthy() {
 }
 
 #[test]
+fn only_a_forbidden_source_can_be_skipped() {
+    let mut sources = Sources {
+        nodes: Err(Status::deadline_exceeded("late")),
+        backups: Err(Status::permission_denied("no")),
+        ..Sources::nothing_wrong()
+    };
+    assert_eq!(sources.skip_forbidden(), ["backups"]);
+    assert_eq!(outline(sources), [(NotChecked, Reason::NotChecked)]);
+}
+
+#[test]
 fn a_survey_shows_the_same_list_and_does_not_deny_its_warnings() {
     let sources = Sources {
         nodes: Ok(vec![cordoned_node("True", "False")]),

@@ -5,9 +5,11 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
-use trellis_diagnose::health::{ClusterProblem, Severity};
+use trellis_diagnose::health::{ClusterProblem, Health, Severity};
 
 use super::{Dashboard, message};
+use crate::error::CliError;
+use crate::session::Session;
 use crate::verbs::cluster;
 
 /// A check lists the Nodes and commits an entry, so it is repeated sooner only when a member or a Node has changed.
@@ -42,8 +44,8 @@ async fn check_forever(dashboard: &Dashboard) {
         let states = member_and_node_states(dashboard);
         let is_watched = dashboard.store.borrow().has_subscribers();
         if is_watched && (states != checked_states || Instant::now() >= due) {
-            let entry = match cluster::health(&dashboard.session).await {
-                Ok(health) => json!({"problems": health.problems().iter().map(row).collect::<Vec<_>>()}),
+            let entry = match check(&dashboard.session).await {
+                Ok(entry) => entry,
                 Err(error) => json!({"problems": [], "error": message(&error)}),
             };
             dashboard.store.borrow_mut().set("health", entry);
@@ -52,6 +54,13 @@ async fn check_forever(dashboard: &Dashboard) {
         }
         sleep(POLL_PERIOD).await;
     }
+}
+
+async fn check(session: &Session) -> Result<Value, CliError> {
+    let status = cluster::members::ask(session).await?;
+    let (health, forbidden) = Health::check_permitted(session.conn()?, &status).await;
+    let problems: Vec<Value> = health.problems().iter().map(row).collect();
+    Ok(json!({"problems": problems, "forbidden": forbidden}))
 }
 
 fn member_and_node_states(dashboard: &Dashboard) -> Vec<Value> {

@@ -3,6 +3,7 @@
 import { get, poll } from './api.js';
 import { byId, clock, count, h, icon, reconcile, redraw, setText } from './dom.js';
 import { parseKey, state } from './model.js';
+import { all } from './quorum.js';
 
 const FIRST_PROBLEMS = 12;
 const MAX_AFFECTED = 3;
@@ -77,6 +78,7 @@ function renderProblems({ problems, pastProblems, isLoading, isStale, cluster })
   const { error, time, isComplete } = state.diagnosis ?? {};
   const notes = [
     !problems.length && (isCurrent ? verdict : 'The state of the cluster is not known.'),
+    health?.forbidden?.length > 0 && `You may not check the cluster's ${all(health.forbidden)}.`,
     error ? `The check with why failed: ${error}` : time && `Last checked with why at ${clock(time)}.`,
     isComplete === false && 'That check did not cover everything: choose a namespace with -n.',
   ];
