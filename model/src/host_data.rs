@@ -2,7 +2,10 @@
 
 use std::path::Path;
 
-use k8s_openapi::api::core::v1::{HostPathVolumeSource, PersistentVolume, PodSpec, Volume};
+use k8s_openapi::api::core::v1::{HostPathVolumeSource, Node, PersistentVolume, PodSpec, Volume};
+
+use crate::accessors::{Named, Parts};
+use crate::{node_affinity, storage};
 
 /// Every node has its own version of these, which serves a Pod equally well.
 const SYSTEM_PATHS: &[&str] = &[
@@ -45,6 +48,23 @@ pub fn is_unpinned(volume: &PersistentVolume) -> bool {
     let Some(spec) = &volume.spec else { return false };
     let is_shared = spec.access_modes.iter().flatten().any(|mode| mode == "ReadWriteMany" || mode == "ReadOnlyMany");
     spec.host_path.is_some() && spec.node_affinity.is_none() && !is_shared
+}
+
+/// The nodes that have data of the volume which no other node can reach. It names none for a path without node affinity,
+/// whose data is wherever a Pod has used it.
+pub fn nodes_with_data<'a>(volume: &'a PersistentVolume, nodes: impl IntoIterator<Item = &'a Node>) -> Vec<&'a str> {
+    if let Some(owner) = storage::provisioned_on(volume) {
+        return vec![owner];
+    }
+    let spec = volume.spec();
+    let Some(selector) = spec.node_affinity.as_ref().and_then(|affinity| affinity.required.as_ref()) else {
+        return Vec::new();
+    };
+    let is_selected = |node: &&Node| node_affinity::selector_matches(selector, node.name(), node.labels());
+    let reaching: Vec<&str> = nodes.into_iter().filter(is_selected).map(Named::name).collect();
+    // Each node that a local path matches has data of its own there.
+    let is_path = spec.local.is_some() || spec.host_path.is_some();
+    if is_path || reaching.len() == 1 { reaching } else { Vec::new() }
 }
 
 fn is_data(source: &HostPathVolumeSource) -> bool {

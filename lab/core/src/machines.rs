@@ -9,6 +9,7 @@ use crate::{
     base::{
         concurrency::in_parallel,
         http::Response,
+        power_cut::PowerCut,
         process::Output,
         topology::{Node, Topology},
     },
@@ -83,6 +84,9 @@ pub trait Backend: Send + Sync {
         Ok(())
     }
 
+    /// Marks the nodes as being killed or wiped.
+    fn announce_power_cut(&self, nodes: &[String]) -> PowerCut;
+
     /// One power cut of several nodes: all are frozen first, so that none reacts to the loss of another.
     fn kill_all(&self, nodes: &[String]) -> Result<()>;
 
@@ -91,6 +95,7 @@ pub trait Backend: Send + Sync {
 
     /// [`Backend::kill_all`], and their disks are empty afterwards.
     fn wipe_all(&self, nodes: &[String]) -> Result<()> {
+        let _cut = self.announce_power_cut(nodes);
         if nodes.len() > 1 {
             self.kill_all(nodes)?;
         }

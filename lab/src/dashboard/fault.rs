@@ -66,14 +66,6 @@ impl Fault {
         }
     }
 
-    /// The node whose power the fault cuts.
-    pub(crate) fn stopped_node(&self) -> Option<&str> {
-        match self {
-            Self::Kill { node } | Self::Wipe { node } => Some(node),
-            _ => None,
-        }
-    }
-
     fn node(&self) -> Option<&str> {
         match self {
             Self::Partition { node } | Self::OneWay { node } | Self::Loss { node, .. } | Self::Delay { node, .. } => {
@@ -131,7 +123,7 @@ mod tests {
             group: partitioned.contains(&name).then_some(0),
             faults: Vec::new(),
         };
-        let lab = LabState { nodes: ["n1", "n2", "n3"].map(node).into() };
+        let lab = LabState { nodes: ["n1", "n2", "n3"].map(node).into(), ..LabState::default() };
         Ok(serde_json::from_value::<Fault>(request)?.arguments(&lab)?.join(" "))
     }
 

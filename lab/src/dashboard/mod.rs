@@ -7,7 +7,7 @@ mod fault;
 mod state;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     ffi::OsString,
     io::{BufRead, BufReader, Write},
     os::{
@@ -26,8 +26,10 @@ use serde_json::{Value, json};
 use trellis_lab_core::base::concurrency::lock;
 use trellis_lab_core::{
     Error, Result,
-    backend::{ChaosBackend, Namespaces, Power, Vagrant},
+    backend::{ChaosBackend, Namespaces, Vagrant},
+    client::Api,
     cluster::contexts,
+    lifecycle::Inventory,
     node::enter,
 };
 use trellis_proto::client::Contexts;
@@ -47,7 +49,16 @@ enum Target {
 #[derive(Deserialize)]
 struct Request {
     id: u64,
-    fault: Value,
+    #[serde(flatten)]
+    task: Task,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Task {
+    Fault(Value),
+    /// What a wipe of this node would erase.
+    Inventory(String),
 }
 
 struct Link {
@@ -56,8 +67,7 @@ struct Link {
     socket: Mutex<UnixStream>,
     /// What the running commands change: nodes by name, and the network as `None`.
     busy: Mutex<BTreeSet<Option<String>>>,
-    /// The power that nodes had before a kill or a wipe that is still running. Its steps would read as other faults.
-    stopping: Mutex<BTreeMap<String, Power>>,
+    last_state: Mutex<LabState>,
 }
 
 pub(crate) fn of_namespaces(name: &str, port: u16) -> Result<ExitCode> {
@@ -73,20 +83,28 @@ fn run(target: Target, port: u16) -> Result<ExitCode> {
     let exe = std::env::current_exe().map_err(Error::io("find this program"))?;
     let (socket, theirs) = UnixStream::pair().map_err(Error::io("create a socket pair"))?;
     let requests = BufReader::new(socket.try_clone().map_err(Error::io("duplicate a socket"))?);
-    let link =
-        Arc::new(Link { target, exe, socket: Mutex::new(socket), busy: Mutex::default(), stopping: Mutex::default() });
+    let link = Arc::new(Link {
+        target,
+        exe,
+        socket: Mutex::new(socket),
+        busy: Mutex::default(),
+        last_state: Mutex::default(),
+    });
     let server = link.server_command(port)?.stdin(OwnedFd::from(theirs)).spawn();
     let mut server = server.map_err(Error::io("start trellis dashboard"))?;
 
     let reporter = Arc::clone(&link);
     thread::spawn(move || reporter.report_state_forever());
     for line in requests.lines().map_while(std::result::Result::ok) {
-        let Ok(Request { id, fault }) = serde_json::from_str(&line) else { continue };
+        let Ok(Request { id, task }) = serde_json::from_str(&line) else { continue };
         let link = Arc::clone(&link);
         thread::spawn(move || {
-            let error = link.inject(fault).err().map(|error| error.to_string());
+            let reply = match link.perform(task) {
+                Ok(answer) => json!({"id": id, "answer": answer}),
+                Err(error) => json!({"id": id, "error": error.to_string()}),
+            };
             link.report_state();
-            send(&mut lock(&link.socket), &json!({"id": id, "error": error}));
+            send(&mut lock(&link.socket), &reply);
         });
     }
     let status = server.wait().map_err(Error::io("wait for trellis dashboard"))?;
@@ -141,20 +159,26 @@ impl Link {
     fn report_state(&self) {
         // Locked first, so that an older state cannot follow a newer one.
         let mut socket = lock(&self.socket);
-        let state = match self.settled_state() {
-            Ok(state) => json!(state),
+        let mut last = lock(&self.last_state);
+        let state = match self.open().and_then(|lab| state::read(&*lab, &last)) {
+            Ok(state) => {
+                *last = state;
+                json!(*last)
+            }
             Err(error) => json!({"error": error.to_string(), "nodes": []}),
         };
         send(&mut socket, &json!({"state": state}));
     }
 
-    fn settled_state(&self) -> Result<LabState> {
-        let stopping = lock(&self.stopping);
-        let mut state = state::read(&*self.open()?)?;
-        for node in &mut state.nodes {
-            node.power = stopping.get(&node.name).copied().unwrap_or(node.power);
+    fn perform(&self, task: Task) -> std::result::Result<Value, FaultError> {
+        match task {
+            Task::Fault(fault) => self.inject(fault).map(|()| Value::Null),
+            Task::Inventory(node) => {
+                let lab = self.open()?;
+                let api = Api::open(&lab.lab_layout().contexts())?;
+                Ok(json!(Inventory::of(&*lab, &api, &node)?))
+            }
         }
-        Ok(state)
     }
 
     fn inject(&self, fault: Value) -> std::result::Result<(), FaultError> {
@@ -164,19 +188,13 @@ impl Link {
             return Err(FaultError::Busy(changed.unwrap_or_else(|| "the network".to_owned())));
         }
         let result = self.run_command(&fault);
-        if let Some(node) = fault.stopped_node() {
-            lock(&self.stopping).remove(node);
-        }
         lock(&self.busy).remove(&changed);
         result
     }
 
     fn run_command(&self, fault: &Fault) -> std::result::Result<(), FaultError> {
-        let before = state::read(&*self.open()?)?;
+        let before = state::read(&*self.open()?, &LabState::default())?;
         let arguments = fault.arguments(&before)?;
-        if let Some(node) = before.nodes.iter().find(|node| Some(node.name.as_str()) == fault.stopped_node()) {
-            lock(&self.stopping).insert(node.name.clone(), node.power);
-        }
         let target: Vec<OsString> = match &self.target {
             Target::Namespaces(name) => vec!["--name".into(), name.into()],
             Target::Vagrant(folder) => vec!["--vagrant".into(), "--vagrant-dir".into(), folder.into()],

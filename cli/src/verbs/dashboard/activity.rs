@@ -51,6 +51,7 @@ struct Shown {
     previous: Option<String>,
     mobility: String,
     progress: Option<String>,
+    loss: Option<String>,
 }
 
 #[derive(Debug, Default)]
@@ -113,17 +114,22 @@ fn pod_change(key: &str, old: &Shown, new: &Shown) -> Option<Change> {
 }
 
 fn volume_change(key: &str, old: &Shown, new: &Shown) -> Option<Change> {
-    let (name, node) = (&new.name, new.node.as_ref()?);
+    let name = &new.name;
     // One that follows is awaited only until its Pod is evicted.
     let stays = |shown: &Shown| shown.progress.as_deref() == Some("awaited") && shown.mobility != "follows";
-    let (health, text) = if old.node != new.node {
-        ("ok", format!("Volume {name} moves from {} to {node}", new.previous.as_ref()?))
-    } else if stays(new) && !stays(old) {
-        ("bad", format!("Volume {name} stays on {node}, and its Pod waits"))
-    } else {
-        return None;
+    let (health, text) = match (&new.loss, &new.node) {
+        (Some(loss), _) if old.loss.is_none() => ("bad", format!("Volume {name}: {loss}")),
+        (None, Some(node)) if old.node != new.node => {
+            ("ok", format!("Volume {name} moves from {} to {node}", new.previous.as_ref()?))
+        }
+        (None, Some(node)) if stays(new) && !stays(old) => {
+            let pod = if new.mobility == "tied" { "may run nowhere else" } else { "waits" };
+            ("bad", format!("Volume {name} stays on {node}, and its Pod {pod}"))
+        }
+        _ => return None,
     };
-    Some(Change { key: key.replacen("volume", "PersistentVolumeClaim", 1), health: health.to_owned(), text })
+    let kind = if key.starts_with("volume//") { "PersistentVolume" } else { "PersistentVolumeClaim" };
+    Some(Change { key: key.replacen("volume", kind, 1), health: health.to_owned(), text })
 }
 
 fn node_change(old: &Shown, Shown { name, health, status, .. }: &Shown) -> Option<Change> {
@@ -142,7 +148,7 @@ fn lab_changes(old: &Shown, new: &Shown) -> Vec<Change> {
     let mut changes = Vec::new();
     for Shown { name, power, faults, wiped, .. } in &new.nodes {
         let Some(before) = old.nodes.iter().find(|before| before.name == *name) else { continue };
-        if *wiped && !before.wiped {
+        if *wiped && !before.wiped && power == "off" {
             changes.push(Change::of_node(name, "fault", format!("Lab: {name} is off, and its disk is wiped")));
         } else if before.power != *power {
             let state = if power == "on" { "running" } else { power };

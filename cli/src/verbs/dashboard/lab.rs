@@ -1,6 +1,7 @@
 //! The link to `trellis-lab dashboard`, which has the rights to inject faults and validates each one.
 //!
-//! Both sides write lines of JSON. This one sends `{"id", "fault"}`; the lab sends `{"id", "error"}` and `{"state"}`.
+//! Both sides write lines of JSON. This one sends `{"id", "fault"}` and `{"id", "inventory"}`; the lab sends
+//! `{"id", "answer"}`, `{"id", "error"}` and `{"state"}`.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -19,7 +20,7 @@ const MAX_PENDING_FAULTS: usize = 32;
 pub(super) enum FaultError {
     #[error("{0}")]
     Failed(String),
-    #[error("{MAX_PENDING_FAULTS} faults are in progress, which is the limit")]
+    #[error("{MAX_PENDING_FAULTS} requests to the lab are in progress, which is the limit")]
     TooMany,
     #[error("trellis-lab has exited")]
     Disconnected,
@@ -27,7 +28,7 @@ pub(super) enum FaultError {
 
 pub(super) struct Lab {
     requests: mpsc::Sender<Value>,
-    pending: RefCell<HashMap<u64, oneshot::Sender<Result<(), FaultError>>>>,
+    pending: RefCell<HashMap<u64, oneshot::Sender<Result<Value, FaultError>>>>,
     next_id: Cell<u64>,
 }
 
@@ -47,11 +48,20 @@ impl Lab {
     }
 
     pub(crate) async fn inject(&self, fault: Value) -> Result<(), FaultError> {
+        self.ask("fault", fault).await.map(drop)
+    }
+
+    /// What a wipe of the node would erase.
+    pub(crate) async fn inventory(&self, node: &str) -> Result<Value, FaultError> {
+        self.ask("inventory", node.into()).await
+    }
+
+    async fn ask(&self, task: &str, argument: Value) -> Result<Value, FaultError> {
         if self.pending.borrow().len() >= MAX_PENDING_FAULTS {
             return Err(FaultError::TooMany);
         }
         let id = self.next_id.replace(self.next_id.get() + 1);
-        self.requests.try_send(json!({"id": id, "fault": fault})).map_err(|_| FaultError::Disconnected)?;
+        self.requests.try_send(json!({"id": id, task: argument})).map_err(|_| FaultError::Disconnected)?;
         let (sender, result) = oneshot::channel();
         self.pending.borrow_mut().insert(id, sender);
         result.await.unwrap_or(Err(FaultError::Disconnected))
@@ -59,7 +69,10 @@ impl Lab {
 
     fn complete(&self, reply: &Value) {
         let sender = reply["id"].as_u64().and_then(|id| self.pending.borrow_mut().remove(&id));
-        let result = reply["error"].as_str().map_or(Ok(()), |error| Err(FaultError::Failed(error.to_owned())));
+        let result = match reply["error"].as_str() {
+            Some(error) => Err(FaultError::Failed(error.to_owned())),
+            None => Ok(reply["answer"].clone()),
+        };
         if let Some(sender) = sender {
             // The page may have been closed.
             let _ = sender.send(result);
@@ -80,6 +93,7 @@ pub(super) async fn receive(dashboard: &Dashboard, mut link: Link) -> Result<(),
                 let Ok(Some(line)) = line else { return Ok(()) };
                 let mut message: Value = serde_json::from_str(&line).map_err(CliError::local)?;
                 if let Some(state) = message.get_mut("state") {
+                    dashboard.volume_inputs.set_lab(state);
                     dashboard.store.borrow_mut().set("lab", state.take());
                 } else if let Some(lab) = &dashboard.lab {
                     lab.complete(&message);

@@ -12,6 +12,7 @@ mod flows;
 mod health;
 mod lab;
 mod logs;
+mod losses;
 mod redact;
 mod response;
 mod server;

@@ -20,7 +20,7 @@ use tokio::task::spawn_local;
 
 use super::details::{self, Subject, View};
 use super::response::{self, Response};
-use super::{Dashboard, diagnosis, flows, logs};
+use super::{Dashboard, diagnosis, flows, items, logs};
 
 const MAX_CONNECTIONS: usize = 256;
 const MAX_HEADER_BYTES: usize = 64 << 10;
@@ -95,6 +95,7 @@ async fn route(dashboard: Rc<Dashboard>, request: Request<Incoming>) -> Response
         [name] => FILES.iter().find(|file| file.0 == name).map(|file| response::file(file.1, file.2)),
         ["api", "state"] => Some(state(dashboard)),
         ["api", "diagnosis"] => Some(diagnosis::respond(&dashboard).await),
+        ["api", "inventory", node] => inventory(&dashboard, node).await,
         ["api", "flows"] => Some(flows::respond(&dashboard).await),
         ["api", "logs", namespace, pod, container, instance @ ("current" | "previous")] => {
             let pod = Subject::parse("Pod", namespace, pod);
@@ -129,6 +130,19 @@ fn state(dashboard: Rc<Dashboard>) -> Response {
         Some((line, (dashboard, deltas)))
     });
     response::stream(stream::iter([snapshot]).chain(updates))
+}
+
+/// `None` without a lab.
+async fn inventory(dashboard: &Dashboard, node: &str) -> Option<Response> {
+    Some(match dashboard.lab.as_ref()?.inventory(node).await {
+        Ok(inventory) => {
+            for volume in items(&inventory["hostVolumes"]).filter_map(Value::as_str) {
+                dashboard.volume_inputs.change_history(|history| history.found_on(volume, node));
+            }
+            response::json(&inventory)
+        }
+        Err(error) => response::text(StatusCode::UNPROCESSABLE_ENTITY, error),
+    })
 }
 
 async fn inject_fault(dashboard: &Dashboard, request: Request<Incoming>) -> Response {

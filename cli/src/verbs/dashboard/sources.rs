@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 use trellis_proto::api::{EventType, SampleRequest, StatusReply};
 use trellis_proto::patience::stretched;
 
-use super::{Dashboard, connections, details, health, is_forbidden, message, summary, volumes};
+use super::{Dashboard, connections, details, health, is_forbidden, losses, message, summary, volumes};
 use crate::error::CliError;
 use crate::kinds::{Kind, builtin};
 use crate::session::Query;
@@ -50,6 +50,7 @@ pub(super) fn start(dashboard: &Rc<Dashboard>) {
     }
     spawn_local(connections::evaluate(Rc::clone(dashboard)));
     spawn_local(volumes::evaluate(Rc::clone(dashboard)));
+    spawn_local(losses::inspect_directories(Rc::clone(dashboard)));
     spawn_local(poll_status(Rc::clone(dashboard)));
     spawn_local(health::poll(Rc::clone(dashboard)));
     spawn_local(poll_usage(Rc::clone(dashboard)));

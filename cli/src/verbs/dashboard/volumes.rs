@@ -1,12 +1,14 @@
 //! Where each claim's data is, and whether it can follow its Pod, under the keys `volume/namespace/name`.
+//!
+//! A node's volume that no claim is bound to, such as a retained one, has the key `volume//name`.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use serde::Serialize;
-use serde_json::json;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 use tokio::sync::Notify;
 use trellis_client::k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use trellis_client::k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment};
@@ -15,10 +17,11 @@ use trellis_model::node_loss::{self, FENCE_AFTER};
 use trellis_model::resources::is_finished;
 use trellis_model::storage::detach::{self, Disk, Fencing, Outlook};
 use trellis_model::storage::{self, csi};
-use trellis_model::{AnyObject, conditions, node_affinity};
+use trellis_model::{AnyObject, conditions, host_data, node_affinity};
 use trellis_proto::csi::attachment_name;
 
 use super::Dashboard;
+use super::losses::{History, LabDisks, Loss, Sighting};
 use crate::kinds::Kind;
 
 const PREFIX: &str = "volume/";
@@ -29,7 +32,7 @@ const MIN_PAUSE: Duration = Duration::from_millis(100);
 const PAUSE_FACTOR: u32 = 9;
 
 /// What becomes of a volume when its node dies.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 enum Mobility {
     /// It is on the node's own disk.
@@ -39,8 +42,11 @@ enum Mobility {
     /// Any number of nodes can mount it.
     Shared,
     Follows,
+    /// It could follow its Pod, but that may run on no other node.
+    Tied,
     /// It is on network storage, and nothing takes it from a dead node.
     Stays,
+    #[default]
     Unknown,
 }
 
@@ -53,7 +59,7 @@ enum Progress {
     Attaching,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 struct Place {
     name: String,
     size: Option<String>,
@@ -65,6 +71,10 @@ struct Place {
     /// A clause that explains the mobility.
     reason: String,
     progress: Option<Progress>,
+    /// A clause that says how its data was lost.
+    loss: Option<String>,
+    /// The phase of a volume without a claim.
+    phase: Option<String>,
 }
 
 /// The objects that decide about volumes, by their key in the store.
@@ -78,6 +88,7 @@ struct Objects {
 #[derive(Default)]
 pub(super) struct Inputs {
     objects: RefCell<Objects>,
+    pub history: RefCell<History>,
     changed: Notify,
 }
 
@@ -119,6 +130,19 @@ impl Inputs {
         }
     }
 
+    /// `state` is the lab's. One that could not be read changes nothing.
+    pub(crate) fn set_lab(&self, state: &Value) {
+        let Ok(disks) = LabDisks::deserialize(state) else { return };
+        if self.history.borrow().lab != disks {
+            self.change_history(|history| history.lab = disks);
+        }
+    }
+
+    pub(crate) fn change_history(&self, change: impl FnOnce(&mut History)) {
+        change(&mut self.history.borrow_mut());
+        self.changed.notify_one();
+    }
+
     pub(crate) fn keys_with_prefix(&self, prefix: &str) -> Vec<String> {
         self.objects.borrow().all.keys().filter(|key| key.starts_with(prefix)).cloned().collect()
     }
@@ -144,7 +168,7 @@ impl Objects {
     }
 
     /// By their key in the store.
-    fn places(&self) -> BTreeMap<String, Place> {
+    fn places(&self, history: &mut History) -> BTreeMap<String, Place> {
         let key = |namespace: &str, claim: &str| format!("{PREFIX}{namespace}/{claim}");
         let mut users: BTreeMap<String, Vec<&Pod>> = BTreeMap::new();
         for pod in self.all.values().filter_map(AnyObject::downcast_ref::<Pod>).filter(|pod| !is_finished(pod)) {
@@ -154,55 +178,92 @@ impl Objects {
         }
         let nodes: Vec<&Node> = self.all.values().filter_map(AnyObject::downcast_ref).collect();
         let mut places = BTreeMap::new();
+        let mut claimed: BTreeSet<&str> = BTreeSet::new();
         for claim in self.all.values().filter_map(AnyObject::downcast_ref::<PersistentVolumeClaim>) {
             let key = key(claim.namespace(), claim.name());
             let pods = users.remove(&key).unwrap_or_default();
-            places.insert(key, self.place(claim, &pods, &nodes));
+            claimed.extend(storage::volume_name(claim));
+            places.insert(key, self.place_of_claim(claim, &pods, &nodes, history));
         }
+        for volume in self.all.values().filter_map(AnyObject::downcast_ref::<PersistentVolume>) {
+            let phase = storage::volume_phase(volume);
+            // A bound volume's claim may be out of view.
+            if phase == "Bound" || claimed.contains(volume.name()) || storage::awaits_deletion(volume) {
+                continue;
+            }
+            let place = Place {
+                name: volume.name().to_owned(),
+                size: volume.spec().capacity.as_ref().and_then(|sizes| sizes.get("storage")).map(|size| size.0.clone()),
+                class: Some(storage::volume_class(volume).to_owned()),
+                phase: Some(phase.to_owned()),
+                ..self.locate(volume, &[], &nodes, history)
+            };
+            if place.node.is_some() {
+                places.insert(key("", volume.name()), place);
+            }
+        }
+        history.retain(|name| self.get("PersistentVolume", "", name).is_some());
         places
     }
 
-    fn place(&self, claim: &PersistentVolumeClaim, pods: &[&Pod], nodes: &[&Node]) -> Place {
+    fn place_of_claim(
+        &self,
+        claim: &PersistentVolumeClaim,
+        pods: &[&Pod],
+        nodes: &[&Node],
+        history: &mut History,
+    ) -> Place {
         let requests = claim.spec().resources.as_ref().and_then(|resources| resources.requests.as_ref());
         let size = claim.status().capacity.as_ref().or(requests).and_then(|sizes| sizes.get("storage"));
-        let node_of_pod = pods.iter().find_map(|pod| pod.spec().node_name.clone());
-        let mut place = Place {
+        let location = match self.volume_of(claim.namespace(), claim.name()) {
+            Some(volume) => self.locate(volume, pods, nodes, history),
+            None => {
+                let is_bound = storage::claim_phase(claim) == "Bound";
+                let reason = if is_bound { "its PersistentVolume cannot be read" } else { "it has no volume" };
+                Place { reason: reason.to_owned(), ..Place::default() }
+            }
+        };
+        Place {
             name: claim.name().to_owned(),
             size: size.map(|size| size.0.clone()),
             class: storage::claim_class(claim).map(str::to_owned),
-            node: None,
-            previous: None,
-            mobility: Mobility::Unknown,
-            reason: String::new(),
-            progress: None,
-        };
-        let Some(volume) = self.volume_of(claim.namespace(), claim.name()) else {
-            let is_bound = storage::claim_phase(claim) == "Bound";
-            place.reason = if is_bound { "its PersistentVolume cannot be read" } else { "it has no volume" }.to_owned();
-            return place;
-        };
-        let only_node = storage::provisioned_on(volume).or_else(|| only_node(volume, nodes)).map(str::to_owned);
+            ..location
+        }
+    }
+
+    /// A place without a name, size and class.
+    fn locate(&self, volume: &PersistentVolume, pods: &[&Pod], nodes: &[&Node], history: &mut History) -> Place {
+        let mut place = Place::default();
+        let homes = host_data::nodes_with_data(volume, nodes.iter().copied());
+        let only_node = if let [node] = homes[..] { Some(node) } else { None };
         if volume.spec().local.is_some() || volume.spec().host_path.is_some() {
-            place.node = only_node.or(node_of_pod);
+            let nodes_of_pods: Vec<&str> = pods.iter().filter_map(|pod| pod.spec().node_name.as_deref()).collect();
+            let has_ready_pod = pods.iter().any(|pod| conditions::is_true(pod.status().conditions.as_ref(), "Ready"));
+            let homes = if only_node.is_some() { &homes } else { &nodes_of_pods };
+            let record = history.observe(&Sighting { volume, homes, has_ready_pod }, nodes);
+            place.node = homes.first().copied().or(record.only_home()).map(str::to_owned);
+            place.loss = record.loss().map(Loss::to_string);
             place.mobility = Mobility::Local;
             place.reason = "its data is on the node's own disk".to_owned();
-        } else if only_node.is_some() {
-            place.node = only_node;
+        } else if let Some(node) = only_node {
+            place.node = Some(node.to_owned());
             place.mobility = Mobility::Pinned;
             place.reason = "its node affinity allows no other node".to_owned();
         } else if csi::source(volume).is_some() && csi::is_single_node(volume) {
             place.node = csi::Assignment::of(volume).map(|assignment| assignment.node);
-            (place.mobility, place.reason) = self.mobility_of_disk(pods, place.node.as_deref());
+            (place.mobility, place.reason) = self.mobility_of_disk(pods, place.node.as_deref(), nodes);
         } else {
             place.mobility = Mobility::Shared;
             place.reason = "any node can mount it".to_owned();
         }
-        place.progress = place.node.as_deref().and_then(|node| self.progress(volume, node, pods, place.mobility));
+        if place.loss.is_none() {
+            place.progress = place.node.as_deref().and_then(|node| self.progress(volume, node, pods, place.mobility));
+        }
         place
     }
 
     /// For a single-node CSI volume, which stays unless each of its Pods can leave.
-    fn mobility_of_disk(&self, pods: &[&Pod], node: Option<&str>) -> (Mobility, String) {
+    fn mobility_of_disk(&self, pods: &[&Pod], node: Option<&str>, nodes: &[&Node]) -> (Mobility, String) {
         if !CSI_KINDS.iter().all(|kind| self.known.contains(kind)) {
             return (Mobility::Unknown, "CSIDrivers or VolumeAttachments cannot be read".to_owned());
         }
@@ -216,6 +277,10 @@ impl Objects {
                 Outlook::LeavesAfterTimer => reason = format!("it leaves a dead node after its Pod's {FENCE_AFTER}"),
                 Outlook::Leaves => {}
             }
+        }
+        if let Some(pod) = pods.iter().find(|pod| is_tied(pod, node, nodes)) {
+            let reason = format!("the nodeSelector or node affinity of Pod {} allows no other node", pod.name());
+            return (Mobility::Tied, reason);
         }
         (Mobility::Follows, reason)
     }
@@ -250,13 +315,15 @@ impl Objects {
     }
 }
 
-/// The node that the volume's affinity selects, if it selects just one.
-fn only_node<'a>(volume: &PersistentVolume, nodes: &[&'a Node]) -> Option<&'a str> {
-    let required = volume.spec().node_affinity.as_ref()?.required.as_ref()?;
-    let mut matching =
-        nodes.iter().filter(|node| node_affinity::selector_matches(required, node.name(), node.labels()));
-    let first: &'a Node = matching.next()?;
-    matching.next().is_none().then(|| first.name())
+/// Whether the Pod's own rules exclude every node but one, which is its disk's `node` if that has any.
+fn is_tied(pod: &Pod, node: Option<&str>, nodes: &[&Node]) -> bool {
+    let is_allowed = |other: &&&Node| node_affinity::matches(pod.spec(), other.name(), other.labels());
+    let allowed: Vec<&str> = nodes.iter().filter(is_allowed).map(|other| other.name()).collect();
+    match allowed[..] {
+        [] => !nodes.is_empty(),
+        [only] => nodes.len() > 1 && node.is_none_or(|node| node == only),
+        _ => false,
+    }
 }
 
 /// Never returns.
@@ -270,14 +337,15 @@ pub(super) async fn evaluate(dashboard: Rc<Dashboard>) {
 }
 
 fn publish(dashboard: &Dashboard) {
-    let places = dashboard.volume_inputs.objects.borrow().places();
+    let inputs = &dashboard.volume_inputs;
+    let places = inputs.objects.borrow().places(&mut inputs.history.borrow_mut());
     let mut store = dashboard.store.borrow_mut();
     let keys = store.with_prefix(PREFIX).map(|(key, _)| key);
     let gone: Vec<String> = keys.filter(|key| !places.contains_key(*key)).cloned().collect();
     gone.iter().for_each(|key| store.remove(key));
     for (key, mut place) in places {
         if let Some(old) = store.get(&key) {
-            let mut earlier = [&old["node"], &old["previous"]].into_iter().filter_map(serde_json::Value::as_str);
+            let mut earlier = [&old["node"], &old["previous"]].into_iter().filter_map(Value::as_str);
             place.previous = earlier.find(|node| Some(*node) != place.node.as_deref()).map(str::to_owned);
         }
         store.set(&key, json!(place));
@@ -287,7 +355,6 @@ fn publish(dashboard: &Dashboard) {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use serde_json::Value;
     use trellis_model::Resource;
 
     use super::*;
@@ -323,7 +390,7 @@ mod tests {
         if can_read_drivers {
             objects.known.extend(CSI_KINDS);
         }
-        objects.places().remove("volume/shop/data").unwrap()
+        objects.places(&mut History::default()).remove("volume/shop/data").unwrap()
     }
 
     #[test]

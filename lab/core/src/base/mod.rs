@@ -12,6 +12,7 @@ pub mod log_file;
 pub mod netlink;
 pub mod netns;
 pub(crate) mod paths;
+pub mod power_cut;
 pub mod process;
 pub mod programs;
 pub mod progress;

@@ -11,11 +11,12 @@ use trellis_client::{Deletion, Write, key_of};
 use trellis_model::{AnyObject, Resource, Typed};
 use trellis_proto::{
     api::{
-        AbandonVolumeRequest, CreateTokenRequest, Image, ListImagesRequest, ListSettingsRequest, ObjectKey,
-        PublishImagesRequest, RemoveMemberRequest, ReplaceMachineRequest, ServiceAccountTokenRequest, SettingChange,
-        StatusReply, StatusRequest, UpdateSettingsRequest, access_client::AccessClient, cluster_client::ClusterClient,
-        cluster_settings_client::ClusterSettingsClient, image_catalog_client::ImageCatalogClient,
-        images_client::ImagesClient, recovery_client::RecoveryClient, volumes_client::VolumesClient,
+        AbandonVolumeRequest, CreateTokenRequest, Image, ListImagesRequest, ListSettingsRequest, ListTrashReply,
+        ListTrashRequest, ObjectKey, PublishImagesRequest, RemoveMemberRequest, ReplaceMachineRequest,
+        ServiceAccountTokenRequest, SettingChange, StatusReply, StatusRequest, UpdateSettingsRequest,
+        access_client::AccessClient, cluster_client::ClusterClient, cluster_settings_client::ClusterSettingsClient,
+        image_catalog_client::ImageCatalogClient, images_client::ImagesClient, recovery_client::RecoveryClient,
+        volume_trash_client::VolumeTrashClient, volumes_client::VolumesClient,
     },
     client::{Chan, Connection},
     patience::stretched,
@@ -158,6 +159,13 @@ impl Api {
         let reply = self.call(LIMIT, request, |c, q| async move { ClusterSettingsClient::new(c).list(q).await });
         let settings = reply.map_err(Error::api("list the settings"))?.settings;
         Ok(settings.into_iter().map(|s| (s.name, (s.value != s.default_value).then_some(s.value))).collect())
+    }
+
+    /// The trash of all nodes and Namespaces.
+    pub(crate) fn trash(&self) -> Result<ListTrashReply> {
+        let request = ListTrashRequest::default();
+        let reply = self.call(CHANGE_LIMIT, request, |c, q| async move { VolumeTrashClient::new(c).list(q).await });
+        reply.map_err(Error::api("list the trash"))
     }
 
     /// A token for one join.

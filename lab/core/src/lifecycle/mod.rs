@@ -4,6 +4,7 @@
 
 mod add;
 mod images;
+mod inventory;
 pub mod list;
 mod node_data;
 mod readiness;
@@ -23,6 +24,7 @@ use nix::fcntl::Flock;
 
 pub use self::{
     add::add_node,
+    inventory::Inventory,
     node_data::{Expendable, stored_on},
     remove::{Removal, remove_node},
     replacement::{Replacement, restore_labels},

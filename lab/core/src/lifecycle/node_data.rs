@@ -75,8 +75,14 @@ pub fn stored_on(lab: &dyn ChaosBackend, api: &Api, node: &str, except: &Expenda
     let directories = Vec::from_iter(listing.lines().map(str::to_owned));
     let mut found = volumes::on_node(api, &directories, node, &except.volumes)?;
     found.extend(files_on(lab, api, node, &except.paths)?);
+    found.extend(empty_dirs(api, node, &except.pods)?);
+    Ok(found)
+}
+
+pub(super) fn empty_dirs(api: &Api, node: &str, except: &BTreeSet<String>) -> Result<Vec<String>> {
+    let mut found = Vec::new();
     for pod in pods_on(api, node)? {
-        let is_expendable = pod.metadata.uid.as_ref().is_some_and(|uid| except.pods.contains(uid));
+        let is_expendable = pod.metadata.uid.as_ref().is_some_and(|uid| except.contains(uid));
         if !is_expendable && LocalData::of(pod.spec()) == Some(LocalData::EmptyDir) {
             found.push(format!("the emptyDir of Pod {}/{}", pod.namespace(), pod.name()));
         }
@@ -120,13 +126,13 @@ pub(super) fn files_on(
     Ok(found)
 }
 
-fn pods_on(api: &Api, node: &str) -> Result<Vec<Pod>> {
+pub(super) fn pods_on(api: &Api, node: &str) -> Result<Vec<Pod>> {
     let mut pods: Vec<Pod> = api.list_typed()?;
     pods.retain(|pod| pod.spec().node_name.as_deref() == Some(node) && pod.metadata.deletion_timestamp.is_none());
     Ok(pods)
 }
 
-fn first_file(lab: &dyn ChaosBackend, node: &str, top: &str, left_out: &[String]) -> Result<Option<String>> {
+pub(super) fn first_file(lab: &dyn ChaosBackend, node: &str, top: &str, left_out: &[String]) -> Result<Option<String>> {
     let path = Path::new(top);
     if !path.is_absolute() || matches!(lab.durability(node, path), Durability::Shared | Durability::Erased) {
         return Ok(None);

@@ -3,9 +3,8 @@
 use std::{collections::BTreeSet, fs};
 
 use trellis_model::{
-    Resource,
+    Resource, host_data,
     k8s_openapi::api::core::v1::{Node, PersistentVolume},
-    node_affinity::selector_matches,
     storage,
 };
 
@@ -38,20 +37,7 @@ pub(super) fn on_node(api: &Api, directories: &[String], node: &str, except: &BT
 /// Whether the volume's data is on this node, and no other can reach it.
 #[must_use]
 pub fn is_only_on(volume: &PersistentVolume, node: &str, nodes: &[Node]) -> bool {
-    if let Some(owner) = storage::provisioned_on(volume) {
-        return owner == node;
-    }
-    let Some(spec) = &volume.spec else { return false };
-    let Some(selector) = spec.node_affinity.as_ref().and_then(|affinity| affinity.required.as_ref()) else {
-        return false;
-    };
-    let mut reaching = nodes.iter().filter_map(|candidate| {
-        let name = candidate.metadata.name.as_deref()?;
-        selector_matches(selector, name, &candidate.metadata.labels.clone().unwrap_or_default()).then_some(name)
-    });
-    // Each node that a local path matches has data of its own there.
-    let is_path = spec.local.is_some() || spec.host_path.is_some();
-    if is_path { reaching.any(|name| name == node) } else { reaching.eq([node]) }
+    host_data::nodes_with_data(volume, nodes).contains(&node)
 }
 
 /// The claim's namespace and name.
@@ -72,7 +58,7 @@ fn is_ephemeral(api: &Api, volume: &PersistentVolume) -> Result<bool> {
     Ok(owners.any(|owner| owner["kind"] == "Pod" && owner["controller"] == true))
 }
 
-fn describe(volume: &PersistentVolume) -> String {
+pub(super) fn describe(volume: &PersistentVolume) -> String {
     match claim_of(volume).filter(|_| storage::volume_phase(volume) == "Bound") {
         Some((namespace, name)) => format!("claim {namespace}/{name}"),
         None => format!("volume {}", volume.metadata.name.as_deref().unwrap_or_default()),

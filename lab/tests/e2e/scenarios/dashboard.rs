@@ -3,6 +3,7 @@
 mod faults;
 mod narrow;
 mod volumes;
+mod wipe;
 
 use std::{
     io::{BufRead, BufReader, Read, Write},
@@ -29,6 +30,7 @@ pub const SCENARIOS: &[Scenario] = &[
     Scenario::new("dashboard_checks_token_host_and_origin_and_hides_secrets", over_http).no_faults(),
     Scenario::new("dashboard_injects_every_fault_and_outlives_a_lost_quorum", faults::every_fault).long(),
     Scenario::new("dashboard_shows_a_disk_move_and_pods_that_wait_for_theirs", volumes::move_or_wait).long(),
+    Scenario::new("dashboard_names_all_that_a_wipe_erases_and_shows_it_as_lost", wipe::names_and_shows_losses).long(),
     Scenario::new("dashboard_shows_200_nodes_and_5000_pods", large_cluster).long().quiet(),
 ];
 
@@ -164,8 +166,10 @@ fn open_node(browser: &mut Browser, node: &str) {
 /// What the page asks before it wipes the node. The answer is no.
 fn wipe_question(browser: &mut Browser, node: &str) -> String {
     open_node(browser, node);
-    browser.evaluate("window.confirm = (text) => { window.question = text; return false; }");
+    browser.evaluate("window.question = null; window.confirm = (text) => { window.question = text; return false; }");
     browser.click(&in_panel("wipe"));
+    browser.wait_until("window.question");
+    browser.wait_for(&in_panel("wipe"));
     browser.evaluate("question").as_str().unwrap().to_owned()
 }
 
@@ -371,6 +375,12 @@ fn has_the_users_rights(cluster: &Cluster) {
     assert_eq!(entries["source/Node"]["state"], "forbidden");
     assert!(entries.keys().all(|key| !key.starts_with("Node/") && !key.contains("kube-system")), "{state}");
     assert_eq!(server.get("api/status/Node//n1").0, 403);
+    // The cluster is checked only while a page is open.
+    let _page = server.open("api/state");
+    let checked: Value = serde_json::from_str(&server.eventually("api/state", "\"health\":{")).unwrap();
+    let health = &checked["entries"]["health"];
+    assert_eq!(health["forbidden"], json!(["certificates", "nodes", "backups"]), "{health}");
+    assert!(!health["problems"].to_string().contains("cannot check"), "{health}");
     server.eventually("api/why/Pod/default/leak", "exited with code 1");
     server.eventually("api/logs/default/leak/main/current", "\"unmasked\":true");
     trellis("delete rolebinding dashboard");

@@ -76,7 +76,7 @@ function open(subject, view) {
         h('h2', { id: 'details-title', tabindex: -1 }, name)),
       h('button.action', { 'data-close': true, 'aria-label': 'Close the details' }, 'Close')),
     opened.summary,
-    kind === 'PersistentVolumeClaim' && section('Volume', opened.volume),
+    ['PersistentVolumeClaim', 'PersistentVolume'].includes(kind) && section('Volume', opened.volume),
     machine && section('Faults', opened.faults),
     inspect && polled('Why', 'why', drawWhy, WHY_MIN_MILLIS, isWhyDue),
     !inspect && found.length > 0 && section('Why', drawWhy({ findings: found })),
@@ -88,13 +88,12 @@ function open(subject, view) {
   return opened;
 }
 
-function link(key, ...more) {
+function link(key, note, health = state.entries.get(key)?.health) {
   const { name, namespace, kind } = parseKey(key);
-  const health = state.entries.get(key)?.health;
   const place = namespace && namespace !== parseKey(state.selected).namespace ? `${namespace}/` : '';
   return h('li', {}, h('button.row', { 'data-key': key }, health && icon(health),
     h('span.label', {}, h('span.name', {}, place + name)),
-    h('span.sub', {}, more.length ? more : kind)));
+    h('span.sub', {}, note ?? kind)));
 }
 
 function links(title, rows, note) {
@@ -107,9 +106,10 @@ function links(title, rows, note) {
 function update(opened, view) {
   const service = view.services.find((each) => each.key === opened.key);
   const { kind, name } = parseKey(opened.key);
-  const stored = service ?? state.entries.get(opened.key);
+  const stored = service ?? view.claims.get(opened.key) ?? state.entries.get(opened.key);
   const object = stored && kind === 'Node' ? { ...stored, ...nodeLooks(stored, view) } : stored;
-  const isGone = !object && state.entries.get(`source/${kind}`)?.state === 'live';
+  // The page has only those PersistentVolumes that lack a claim.
+  const isGone = !object && kind !== 'PersistentVolume' && state.entries.get(`source/${kind}`)?.state === 'live';
   const line = [object?.health, object?.status, object?.problem, isGone, view.isStale];
   opened.version = JSON.stringify([line, object?.restarts, service?.pods.length]);
   redraw(opened.summary, line, () => (object
@@ -117,7 +117,7 @@ function update(opened, view) {
     : isGone && 'This object no longer exists.'));
 
   const machine = kind === 'Node' && view.lab?.nodes.find((node) => node.name === name);
-  if (machine) allFaults(opened.faults, machine, view);
+  if (machine) allFaults(opened.faults, machine);
   const claim = view.claims.get(opened.key);
   redraw(opened.volume, claim ?? null, () => claim && facts(claimFacts(claim)));
 
@@ -125,11 +125,11 @@ function update(opened, view) {
   redraw(opened.related, groups, () => groups.map((group) => links(...group)));
 }
 
-/** Lists of `[title, [[key, note]]]`. */
+/** Lists of `[title, [[key, note, health]]]`. */
 function relatives(key, object, view) {
   const podRows = (pods) => pods.map((pod) => [pod.key, pod.status]).sort();
   if (object?.kind === 'Service') return [['Pods', podRows(object.pods)]];
-  const claimRows = (claims) => claims.filter(Boolean).map((claim) => [claim.key, claimNote(claim)]).sort();
+  const claimRows = (claims) => claims.filter(Boolean).map((claim) => [claim.key, claimNote(claim), claim.health]).sort();
   if (key.startsWith('Node/')) {
     const isHere = ({ node }) => `Node//${node}` === key;
     return [['Pods', podRows(view.pods.filter(isHere))], ['Volumes', claimRows([...view.claims.values()].filter(isHere))]];

@@ -1,13 +1,14 @@
 // The buttons of `trellis-lab dashboard`.
 
-import { post } from './api.js';
+import { get, post } from './api.js';
 import { byId, fill, h, reconcile, setText } from './dom.js';
-import { state } from './model.js';
+import { deriveView, state } from './model.js';
 import { quorumAfterWipe } from './quorum.js';
-import { volumesAfterWipe } from './volumes.js';
+import { dataAfterWipe, lastKnownInventory } from './volumes.js';
 
 /** A fault changes and moves its node's buttons, so the second half of a double click would hit another one. */
 const SETTLE_MILLIS = 1000;
+const INVENTORY_MILLIS = 60000;
 
 /** The labels of the faults that are being injected, by their button's key. */
 const running = new Map();
@@ -37,12 +38,23 @@ async function inject(key, label, fault) {
   state.changed();
 }
 
+/** `question` gives the text, which may take a while. */
+async function ask(key, question) {
+  running.set(key, 'Checking');
+  state.changed();
+  const isConfirmed = confirm(await question());
+  running.delete(key);
+  state.changed();
+  return isConfirmed;
+}
+
 /** A button keeps its slot when its action changes, so that Kill becomes Start under the keyboard's focus. */
 function renderButtons(parent, node, buttons) {
   const create = () => h('button.action', {
-    click({ currentTarget: { choice } }) {
+    async click({ currentTarget: { choice } }) {
       const key = `${node}/${choice.key}`;
-      if (settling.has(node) || running.has(key) || (choice.question && !confirm(choice.question))) return;
+      if (settling.has(node) || running.has(key)) return;
+      if (choice.question && !(await ask(key, choice.question))) return;
       settle(node);
       inject(key, choice.label, { ...choice.fault, node });
     },
@@ -73,18 +85,23 @@ export function quickFaults(parent, machine) {
   if (machine || parent.firstChild) renderButtons(parent, machine?.name, machine ? powerChoices(machine) : []);
 }
 
-function wipeQuestion(node, { quorum, claims }) {
-  const isWhole = (kind) => {
-    const source = state.entries.get(`source/${kind}`);
-    return ['live', 'failed'].includes(source?.state) && !source.namespace;
-  };
-  const seesAll = !state.entries.get('session')?.namespace && ['PersistentVolumeClaim', 'PersistentVolume'].every(isWhole);
+async function wipeQuestion(node) {
+  let inventory = null;
+  let gap = 'the control plane has no quorum';
+  if (!deriveView().quorum.isLost) {
+    try {
+      inventory = await get(`inventory/${node}`, AbortSignal.timeout(INVENTORY_MILLIS));
+    } catch (error) {
+      gap = error.message;
+    }
+  }
+  const { quorum, claims } = deriveView();
   const own = [...claims.values()].filter((claim) => claim.node === node);
-  const effects = [quorumAfterWipe(quorum, node), ...volumesAfterWipe(own, seesAll)];
+  const effects = [quorumAfterWipe(quorum, node), ...dataAfterWipe(own, inventory ?? lastKnownInventory(own, gap))];
   return [`Cut the power of ${node} and erase its disk?`, ...effects].filter(Boolean).join('\n\n');
 }
 
-export function allFaults(parent, machine, view) {
+export function allFaults(parent, machine) {
   const daemons = [machine.controlPlane && 'control-plane', 'node-agent', 'netd'].filter(Boolean);
   const whileOn = [
     choice('one-way', 'Drop outgoing packets', 'one-way'),
@@ -92,7 +109,7 @@ export function allFaults(parent, machine, view) {
     ...[100, 500].map((millis) => choice(`delay${millis}`, `Delay ${millis} ms`, 'delay', { millis })),
     ...daemons.map((daemon) => choice(daemon, `Crash ${daemon}`, 'crash', { daemon })),
   ];
-  const wipe = { ...choice('wipe', 'Wipe disk', 'wipe'), question: wipeQuestion(machine.name, view) };
+  const wipe = { ...choice('wipe', 'Wipe disk', 'wipe'), question: () => wipeQuestion(machine.name) };
   renderButtons(parent, machine.name, [...powerChoices(machine), ...(machine.power === 'on' ? whileOn : []), wipe]);
 }
 

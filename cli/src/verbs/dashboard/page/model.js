@@ -61,9 +61,11 @@ export function push(map, key, value) {
 export function deriveView() {
   const byKind = new Map();
   const sources = [];
+  const unclaimed = [];
   for (const [key, entry] of state.entries) {
     if (entry.kind) push(byKind, entry.kind, entry);
     else if (key.startsWith('source/')) sources.push(entry);
+    else if (key.startsWith('volume//')) unclaimed.push(withoutClaim(entry));
   }
   const all = (kind) => byKind.get(kind) ?? [];
   const words = state.filter.toLowerCase().split(/\s+/).filter(Boolean);
@@ -74,13 +76,13 @@ export function deriveView() {
   const services = matchServices(all('Service'), all('Pod'));
   const apps = groupApps(WORKLOAD_KINDS.flatMap(all), all('Pod'), services, connections.graph);
   const pods = all('Pod').filter(inNamespace);
-  const claims = new Map(all('PersistentVolumeClaim').map((claim) => [claim.key, withVolume(claim)]));
+  const claims = new Map([...all('PersistentVolumeClaim'), ...unclaimed].map((claim) => [claim.key, withVolume(claim)]));
   const shownPods = pods.filter(matches);
   const used = new Set(shownPods.flatMap(claimKeys));
   const shownClaims = [...claims.values()].filter((claim) => inNamespace(claim) && (used.has(claim.key) || matches(claim)));
   const nodes = groupNodes(all('Node'), shownPods, shownClaims);
   const quorum = currentQuorum();
-  const objects = [...all('Node'), ...WORKLOAD_KINDS.flatMap(all), ...all('PersistentVolumeClaim'), ...services];
+  const objects = [...all('Node'), ...WORKLOAD_KINDS.flatMap(all), ...claims.values(), ...services];
   const isShown = (app) => inNamespace(app) && [app, ...app.services, ...app.pods].some(matches);
   return {
     sources,
@@ -107,8 +109,13 @@ export function deriveView() {
 }
 
 function withVolume(claim) {
-  return { mobility: 'unknown', reason: '', ...claim, ...state.entries.get(`volume/${claim.namespace}/${claim.name}`) };
+  const volume = state.entries.get(`volume/${claim.namespace}/${claim.name}`);
+  const lost = volume?.loss && { health: 'bad', status: 'Data lost', problem: volume.loss.replace('its', 'Its') };
+  return { mobility: 'unknown', reason: '', ...claim, ...volume, ...lost };
 }
+
+/** A node's volume that no claim is bound to is shown like a claim. */
+const withoutClaim = ({ name, phase }) => ({ ...parseKey(`PersistentVolume//${name}`), health: 'done', status: phase });
 
 export const claimKeys = (pod) => (pod.claims ?? []).map((name) => `PersistentVolumeClaim/${pod.namespace}/${name}`);
 

@@ -23,13 +23,15 @@ export function withProblems(view) {
 }
 
 /** The worst first, and among those the nodes. */
-function listProblems({ objects, pods, inNamespace }) {
+function listProblems({ objects, pods, claims, inNamespace }) {
+  // `why` does not know of a wipe, so it would explain a loss with a node that is down.
+  const isLost = (key) => Boolean(claims.get(key)?.loss);
   const live = liveRows(objects, pods);
   const explained = new Set();
   const found = [];
   for (const problem of withClusterProblems(currentFindings())) {
     const { key, cause, past, latent, affects, via } = problem;
-    if (![key, ...affects].map(parseKey).some(inNamespace)) continue;
+    if (isLost(key) || ![key, ...affects].map(parseKey).some(inNamespace)) continue;
     const own = past ? undefined : live.get(key);
     // A crash that is over does not explain what fails now.
     if (!past && !(latent && own?.health === 'bad')) [key, ...affects, ...via].forEach((each) => explained.add(each));
@@ -37,7 +39,7 @@ function listProblems({ objects, pods, inNamespace }) {
     const allAffected = [...new Set([...affects, ...own?.affects ?? []])];
     found.push({ ...row(key, health, cause, cause), past, status: own?.status ?? '', affects: allAffected });
   }
-  const rows = [...found, ...[...live.values()].filter(({ target }) => !explained.has(target))];
+  const rows = [...found, ...[...live.values()].filter(({ target }) => isLost(target) || !explained.has(target))];
   const rank = (problem) => SEVERITY[problem.health] * 2 + Number(problem.kind !== 'Node');
   return rows.sort((a, b) => rank(a) - rank(b) || b.affects.length - a.affects.length || byKey(a, b));
 }

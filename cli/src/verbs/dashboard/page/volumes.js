@@ -8,38 +8,51 @@ const MOBILITY = {
   pinned: 'stays on its node',
   stays: 'stays on a dead node',
   follows: 'follows its Pod',
+  tied: 'stays: its Pod may run nowhere else',
   shared: 'shared: any node can mount it',
   unknown: '',
 };
 
 /** What is happening to the volume; empty if it is at rest. */
-export function describeProgress({ progress, node, previous }) {
+export function describeProgress({ progress, node, previous, mobility, loss }) {
+  if (loss) return loss;
+  if (progress === 'awaited' && mobility === 'follows') return `on ${node} until another node can run its Pod`;
   if (progress === 'awaited') return `its Pod waits for ${node}`;
   if (progress === 'detaching') return `detaching from ${node}`;
   if (progress === 'attaching') return previous ? `moving from ${previous} to ${node}` : `attaching to ${node}`;
   return '';
 }
 
+const describeMobility = ({ mobility, phase }) => (phase ? `${phase}: it has no claim` : MOBILITY[mobility]);
+
 const healthOf = ({ progress, health }) => (progress ? { awaited: 'bad' }[progress] ?? 'pending' : health);
 
 /** A row of a node's card. */
 export function volumeButton(claim) {
-  const { key, namespace, name, size, mobility, progress, previous, reason } = claim;
-  const title = `Claim ${namespace}/${name}: ${reason}`;
+  const { key, namespace, name, size, mobility, previous, reason } = claim;
+  const title = `${namespace ? `Claim ${namespace}/` : 'Volume '}${name}: ${claim.loss ?? reason}`;
+  const note = describeProgress(claim);
   return h(`button.volume.${healthOf(claim)}`, { 'data-key': key, title, 'data-mobility': mobility },
     h('span.disk', { role: 'img', 'aria-label': 'Volume' }),
     h('span.label', {},
       h('span.name', {}, name),
       h('span.sub', {}, [size, claim.class].filter(Boolean).join(' · ')),
-      h('span.sub', {}, MOBILITY[mobility]),
-      progress ? h('span.note', {}, describeProgress(claim)) : previous && h('span.sub', {}, `moved from ${previous}`)));
+      !claim.loss && h('span.sub', {}, describeMobility(claim)),
+      note ? h('span.note', {}, note) : previous && h('span.sub', {}, `moved from ${previous}`)));
+}
+
+/** What a Pod waits for while its volume is on a dead node. */
+function describeWait({ mobility, node }) {
+  if (mobility === 'tied') return `waits for ${node}: its nodeSelector or affinity allows no other node`;
+  return mobility === 'follows' ? 'waits to move to another node' : `waits for its volume on ${node}`;
 }
 
 /** A line inside a Pod. */
 export function claimLine(pod, claim) {
   const isElsewhere = claim.node && claim.node !== pod.node;
   let note = isElsewhere && `on ${claim.node}`;
-  if (claim.progress === 'awaited') note = `waits for its volume on ${claim.node}`;
+  if (claim.loss) note = 'data lost';
+  else if (claim.progress === 'awaited') note = describeWait(claim);
   else if (claim.progress) note = describeProgress(claim);
   return h(`span.claim.${healthOf(claim)}`, {}, h('span.disk', { role: 'img', 'aria-label': 'Claim' }),
     h('span', {}, claim.name, note && [' ', h('span.note', {}, note)]));
@@ -59,26 +72,29 @@ export function claimFacts(claim) {
 }
 
 export const claimNote = (claim) =>
-  [claim.size, describeProgress(claim) || MOBILITY[claim.mobility] || claim.status].filter(Boolean).join(' · ');
+  [claim.size, describeProgress(claim) || describeMobility(claim) || claim.status].filter(Boolean).join(' · ');
 
-const MAX_NAMED = 10;
+const MAX_NAMED = 30;
 
-function named(claims) {
-  const names = claims.slice(0, MAX_NAMED).map(({ namespace, name }) => `${namespace}/${name}`);
-  return all(claims.length > MAX_NAMED ? [...names, `${claims.length - MAX_NAMED} more`] : names);
-}
+const limited = (names) =>
+  (names.length > MAX_NAMED ? [...names.slice(0, MAX_NAMED), `${names.length - MAX_NAMED} more`] : names);
+const fullName = ({ namespace, name }) => (namespace ? `${namespace}/${name}` : name);
+const isOnNode = ({ mobility }) => mobility === 'local' || mobility === 'pinned';
 
-/** What wiping a node does to the data of these claims, which are all that it has, as sentences. */
-export function volumesAfterWipe(claims, seesAll) {
-  const local = claims.filter(({ mobility }) => mobility === 'local');
+/** Stands in for the lab's inventory of a node, which is missing for the reason `gap`. */
+export const lastKnownInventory = (claims, gap) =>
+  ({ gap, data: claims.filter(isOnNode).map((claim) => `${claim.namespace ? 'claim' : 'volume'} ${fullName(claim)}`) });
+
+/** What wiping a node with these claims and this inventory does to data, as paragraphs. */
+export function dataAfterWipe(claims, { data, gap }) {
+  const named = (some) => all(limited(some.map(fullName)));
   const pinned = claims.filter(({ mobility }) => mobility === 'pinned');
-  const network = claims.filter((claim) => !local.includes(claim) && !pinned.includes(claim));
+  const network = claims.filter((claim) => !isOnNode(claim));
   return [
-    local.length > 0 && `These local volumes are lost: ${named(local)}.`,
-    pinned.length > 0 && `These volumes are lost if their driver keeps them on this node: ${named(pinned)}.`,
-    !seesAll && 'Local volumes that this page does not show are lost too.',
-    seesAll && !local.length && !pinned.length && 'The page shows no local volume on it.',
-    'Any retained volume, volume in the trash, and hostPath or emptyDir data on it is lost.',
+    data.length > 0 && ['This data is lost:', ...limited(data)].join('\n• '),
+    !data.length && !gap && 'No data was found on it.',
+    gap && `Its disk was not fully searched (${gap}). Any other volume, trash, backup or file on it is lost too.`,
+    pinned.length > 0 && `These survive only if their driver keeps them off this node: ${named(pinned)}.`,
     network.length > 0 && `These network disks keep their data: ${named(network)}.`,
   ].filter(Boolean);
 }

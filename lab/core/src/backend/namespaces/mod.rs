@@ -34,6 +34,7 @@ use crate::{
         http::{self, Response},
         layout::{LabFile, Layout, NodeLayout, Outbound},
         log_file, netns,
+        power_cut::PowerCut,
         process::{Output, Process},
         topology::{Mount, Topology, networks::INTERNET},
         wait,
@@ -371,6 +372,7 @@ impl Backend for Namespaces {
     }
 
     fn kill(&self, node: &str) -> Result<()> {
+        let _cut = self.announce_power_cut(&[node.to_owned()]);
         self.refuse_root_in_memory(node)?;
         self.cut_power(node)?;
         // This replays the journal, so that the node's files can be examined while it is off.
@@ -393,7 +395,13 @@ impl Backend for Namespaces {
         steps.into_iter().collect()
     }
 
+    fn announce_power_cut(&self, nodes: &[String]) -> PowerCut {
+        let known = Vec::from_iter(nodes.iter().filter(|node| self.topology.node(node).is_ok()));
+        PowerCut::announce(&self.layout().root, &known)
+    }
+
     fn kill_all(&self, nodes: &[String]) -> Result<()> {
+        let _cut = self.announce_power_cut(nodes);
         let nodes = self.topology.select(nodes)?;
         self.freeze_together(&nodes)?;
         in_parallel(&nodes, |node| self.kill(&node.name))
@@ -419,6 +427,7 @@ impl Backend for Namespaces {
     }
 
     fn wipe(&self, node: &str) -> Result<()> {
+        let _cut = self.announce_power_cut(&[node.to_owned()]);
         self.kill(node)?;
         let layout = self.layout.node(node);
         directories::erase(&layout)?;

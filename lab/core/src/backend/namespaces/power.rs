@@ -37,6 +37,7 @@ impl Namespaces {
 
     /// Like [`Backend::kill`], but what the node has written stays.
     pub fn power_off(&self, node: &str) -> Result<()> {
+        let _cut = self.announce_power_cut(&[node.to_owned()]);
         self.refuse_root_in_memory(node)?;
         cgroup::begin_freezing(&self.cgroups_of(node)?);
         let synced = self.flush(node);

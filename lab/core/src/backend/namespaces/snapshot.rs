@@ -100,6 +100,7 @@ impl Namespaces {
         let nodes: Vec<&Node> = self.topology().nodes.iter().collect();
         // It must not apply what it has read from this cluster to the snapshot's disks.
         network_disks::controller::stop(self.layout())?;
+        let _cut = self.announce_power_cut(&Vec::from_iter(nodes.iter().map(|node| node.name.clone())));
         self.freeze_together(&nodes)?;
         in_parallel(&nodes, |node| {
             // A broken disk is a reason to restore, and must not prevent it.

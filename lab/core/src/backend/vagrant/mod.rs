@@ -35,6 +35,7 @@ use crate::{
         files,
         http::{self, Response},
         layout::Layout,
+        power_cut::PowerCut,
         process::Output,
         shared_network::SharedNetwork,
         topology::{Options, Topology, networks::refuse_sites},
@@ -375,7 +376,13 @@ impl Backend for Vagrant {
         self.vagrant(&["halt", node]).map(drop)
     }
 
+    fn announce_power_cut(&self, nodes: &[String]) -> PowerCut {
+        let known = Vec::from_iter(nodes.iter().filter(|node| self.topology.node(node).is_ok()));
+        PowerCut::announce(&self.layout().root, &known)
+    }
+
     fn kill_all(&self, nodes: &[String]) -> Result<()> {
+        let _cut = self.announce_power_cut(nodes);
         let nodes = self.topology.select(nodes)?;
         let mut running = Vec::new();
         if nodes.len() > 1 {
@@ -413,6 +420,7 @@ impl Backend for Vagrant {
     }
 
     fn wipe(&self, node: &str) -> Result<()> {
+        let _cut = self.announce_power_cut(&[node.to_owned()]);
         self.check_wipe()?;
         self.vagrant(&["destroy", "--force", node]).map(drop)
     }

@@ -131,7 +131,7 @@ fn a_lost_quorum(cluster: &Cluster, browser: &mut Browser) {
 
 fn a_wipe_says_what_it_does_to_the_quorum(browser: &mut Browser) {
     let harmless = wipe_question(browser, "n1");
-    assert!(!harmless.contains("quorum") && harmless.contains("no local volume"), "{harmless}");
+    assert!(!harmless.contains("quorum") && !harmless.contains("not fully searched"), "{harmless}");
     wipe(browser, "n1");
     let fatal = wipe_question(browser, "n2");
     assert!(fatal.contains("The quorum is lost for good"), "{fatal}");

@@ -1,6 +1,7 @@
 //! Where the page shows the data, before and after a node with databases is killed.
 
 use serde_json::json;
+use trellis_lab_core::cluster::workload::web;
 
 use super::{button, card, wipe_question, with_browser};
 use crate::{
@@ -20,10 +21,11 @@ fn volume_on(node: &str, name: &str) -> String {
 }
 
 fn pod_on(node: &str, name: &str) -> String {
-    format!("{} .pod[data-key='Pod/default/{name}-0']", card(node))
+    format!("{} .pod[data-key^='Pod/default/{name}-']", card(node))
 }
 
 /// `moving` has a network disk, `local` a local volume, and `unheld` a network disk that no attacher holds.
+/// `tied` has a network disk and a `nodeSelector`.
 pub(super) fn move_or_wait(_: &mut Cluster) -> Outcome {
     if let Some(skipped) = skip_without_loop_devices() {
         return skipped;
@@ -37,6 +39,7 @@ pub(super) fn move_or_wait(_: &mut Cluster) -> Outcome {
     let no_finalizer = json!({"metadata": {"finalizers": null}}).to_string();
     lab.trellis(&["patch", attachment.trim(), "--type=merge", "-p", &no_finalizer]).ok();
     start(&lab, "moving", None);
+    start_tied_to_n2(&lab);
     lab.trellis(&["uncordon", "n3"]).ok();
 
     with_browser(&lab, |browser| {
@@ -49,12 +52,28 @@ pub(super) fn move_or_wait(_: &mut Cluster) -> Outcome {
             browser.wait_for_text(&pod_on("n2", name), "waits for its volume on n2");
             browser.wait_for_text("#activity", &format!("Volume data-{name}-0 stays on n2"));
         }
+        browser.wait_for_text(&pod_on("n2", "tied"), "its nodeSelector or affinity allows no other node");
         all_give_one_reason(&lab, browser);
     })
 }
 
+fn start_tied_to_n2(lab: &OwnLab) {
+    let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "32Mi"}}});
+    let claim =
+        json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "data-tied-0"}, "spec": spec});
+    let mut deployment = web::deployment("tied", 1);
+    let pod = &mut deployment["spec"]["template"]["spec"];
+    pod["nodeSelector"] = json!({"kubernetes.io/hostname": "n2"});
+    pod["volumes"] = json!([{"name": "data", "persistentVolumeClaim": {"claimName": "data-tied-0"}}]);
+    pod["containers"][0]["volumeMounts"] = json!([{"name": "data", "mountPath": "/data"}]);
+    for object in [claim, deployment] {
+        lab.api.apply(&object).unwrap();
+    }
+    lab.wait_ready("default", "app=tied", 1);
+}
+
 fn shows_each_volume(browser: &mut Browser) {
-    for (name, mobility) in [("moving", "follows"), ("local", "local"), ("unheld", "stays")] {
+    for (name, mobility) in [("moving", "follows"), ("local", "local"), ("unheld", "stays"), ("tied", "tied")] {
         browser.wait_for_text(&format!("{}[data-mobility={mobility}]", volume_on("n2", name)), "32Mi");
         browser.wait_for_text(&pod_on("n2", name), &format!("data-{name}-0"));
     }
@@ -63,8 +82,9 @@ fn shows_each_volume(browser: &mut Browser) {
         browser.wait_for_text("[data-section=Volume]", fact);
     }
     let question = wipe_question(browser, "n2");
-    assert!(question.contains("local volumes are lost: default/data-local-0."), "{question}");
-    assert!(question.contains("keep their data: default/data-moving-0 and default/data-unheld-0."), "{question}");
+    assert!(question.contains("is lost:\n• claim default/data-local-0\n"), "{question}");
+    let kept = "keep their data: default/data-moving-0, default/data-tied-0, and default/data-unheld-0.";
+    assert!(question.contains(kept), "{question}");
     assert!(wipe_question(browser, "n1").contains("n1 is its only member"));
 }
 
