@@ -15,6 +15,13 @@ const PIECE_WRITES: usize = 32;
 const SYNC_BYTES: u64 = 12 << 20;
 /// Syncing in the background doubles the Raft log's longest wait, and gains nothing on a disk that is slower than this.
 const FAST_SYNC: Duration = Duration::from_millis(100);
+/// Sending a smaller write to the disk by itself costs about as much as creating its file.
+const SMALL_WRITE_BYTES: u64 = 64 << 10;
+const BLOCK_BYTES: u64 = 4096;
+/// A sync of the file system that takes longer has met a slow disk, or the data of another writer.
+const SLOW_BATCH: Duration = Duration::from_millis(500);
+/// After this many in a row, small writes go to the disk one by one.
+const MAX_SLOW_BATCHES: u32 = 3;
 
 /// Writes a bulk transfer to the disk in pieces, and holds the writer back to the disk's pace.
 ///
@@ -32,6 +39,40 @@ struct Pieces {
     syncs_in_background: bool,
     last_sync_was_fast: bool,
     running_sync: Option<JoinHandle<io::Result<bool>>>,
+    batches: Option<Batches>,
+}
+
+/// Small writes, of which one sync of the file system takes a whole piece. It runs while the next piece fills.
+#[derive(Debug, Default)]
+struct Batches {
+    filling_bytes: u64,
+    slow_in_a_row: u32,
+    running_sync: Option<JoinHandle<io::Result<Duration>>>,
+}
+
+impl Batches {
+    fn add(&mut self, file: &File, bytes: u64) -> io::Result<()> {
+        self.filling_bytes += bytes.next_multiple_of(BLOCK_BYTES);
+        if self.filling_bytes < PIECE_BYTES {
+            return Ok(());
+        }
+        self.wait_for_sync()?;
+        self.filling_bytes = 0;
+        let file = file.try_clone()?;
+        let sync = move || {
+            let start = Instant::now();
+            rustix::fs::syncfs(&file).map(|()| start.elapsed()).map_err(io::Error::from)
+        };
+        self.running_sync = Some(thread::Builder::new().name("sync".into()).spawn(sync)?);
+        Ok(())
+    }
+
+    fn wait_for_sync(&mut self) -> io::Result<()> {
+        let Some(sync) = self.running_sync.take() else { return Ok(()) };
+        let duration = sync.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+        self.slow_in_a_row = if duration < SLOW_BATCH { 0 } else { self.slow_in_a_row + 1 };
+        Ok(())
+    }
 }
 
 impl Pieces {
@@ -55,12 +96,17 @@ impl Pieces {
         self.last_sync_was_fast = sync.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
         Ok(())
     }
+
+    fn wait_for_all_syncs(&mut self) -> io::Result<()> {
+        let batch = self.batches.as_mut().map_or(Ok(()), Batches::wait_for_sync);
+        self.wait_for_sync().and(batch)
+    }
 }
 
 impl Drop for Pieces {
     /// The thread's open file would keep its file system from being unmounted.
     fn drop(&mut self) {
-        let _ = self.wait_for_sync();
+        let _ = self.wait_for_all_syncs();
     }
 }
 
@@ -74,14 +120,27 @@ impl Writeback {
         Self(Mutex::new(pieces))
     }
 
-    /// Returns the result of the sync in the background, if there is one.
+    /// Like [`Self::with_background_syncs`], for the files of a tree on one file system, of which many may be small.
+    pub fn for_tree() -> Self {
+        let mut writeback = Self::with_background_syncs();
+        writeback.0.get_mut().unwrap_or_else(PoisonError::into_inner).batches = Some(Batches::default());
+        writeback
+    }
+
+    /// Returns the result of the syncs in the background, if there are any.
     pub fn wait_for_sync(&self) -> io::Result<()> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).wait_for_sync()
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).wait_for_all_syncs()
     }
 
     /// Call it after each write. It may wait for the disk, and fail with the error of an earlier write.
     pub fn wrote(&self, file: &File, bytes: u64) -> io::Result<()> {
         let pieces = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(batches) = &mut pieces.batches
+            && bytes < SMALL_WRITE_BYTES
+            && batches.slow_in_a_row < MAX_SLOW_BATCHES
+        {
+            return batches.add(file, bytes);
+        }
         pieces.filling.push(file.try_clone()?);
         pieces.filling_bytes += bytes;
         if pieces.filling_bytes < PIECE_BYTES && pieces.filling.len() < PIECE_WRITES {
@@ -165,6 +224,34 @@ mod tests {
         for result in [failing().wrote(&file, PIECE_BYTES), failing().wait_for_sync()] {
             assert_eq!(result.unwrap_err().raw_os_error(), Some(libc::EINVAL));
         }
+    }
+
+    #[test]
+    fn small_writes_to_a_tree_are_synced_by_the_piece_unless_that_is_slow() {
+        let file = tempfile::tempfile().unwrap();
+        let writeback = Writeback::for_tree();
+        for _ in 0..=PIECE_BYTES / BLOCK_BYTES {
+            writeback.wrote(&file, 1).unwrap();
+        }
+        let mut pieces = writeback.0.lock().unwrap();
+        assert!(pieces.filling.is_empty());
+        let batches = pieces.batches.as_mut().unwrap();
+        assert!(batches.running_sync.is_some() && batches.filling_bytes == BLOCK_BYTES, "{batches:?}");
+        batches.wait_for_sync().unwrap();
+        batches.slow_in_a_row = MAX_SLOW_BATCHES - 1;
+        batches.running_sync = Some(thread::spawn(|| Ok(SLOW_BATCH)));
+        drop(pieces);
+        writeback.wait_for_sync().unwrap();
+        writeback.wrote(&file, 1).unwrap();
+        assert_eq!(writeback.0.lock().unwrap().filling.len(), 1);
+    }
+
+    #[test]
+    fn a_failed_sync_of_small_writes_is_reported() {
+        let writeback = Writeback::for_tree();
+        let failed = thread::spawn(|| Err(io::ErrorKind::StorageFull.into()));
+        writeback.0.lock().unwrap().batches.as_mut().unwrap().running_sync = Some(failed);
+        assert_eq!(writeback.wait_for_sync().unwrap_err().kind(), io::ErrorKind::StorageFull);
     }
 
     #[test]

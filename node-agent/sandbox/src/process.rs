@@ -184,11 +184,44 @@ pub fn limit_heap_arenas() {
 /// Keeps up to 16 MiB of freed memory in each heap. By default, glibc returns a stream's large buffers to the kernel, and
 /// the next ones cost a fault for each page. For a command that ends with its stream.
 pub fn retain_freed_buffers() {
+    set_heap_thresholds(4 << 20, 16 << 20);
+}
+
+/// [`retain_freed_buffers`] for a daemon, until the last of these is dropped.
+#[derive(Debug)]
+pub struct RetainedBuffers(());
+
+static RETAINING_STREAMS: std::sync::Mutex<usize> = std::sync::Mutex::new(0);
+
+impl RetainedBuffers {
+    /// Keep it for as long as the stream runs.
+    #[must_use]
+    pub fn begin() -> Self {
+        let mut streams = RETAINING_STREAMS.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        *streams += 1;
+        retain_freed_buffers();
+        Self(())
+    }
+}
+
+impl Drop for RetainedBuffers {
+    fn drop(&mut self) {
+        let mut streams = RETAINING_STREAMS.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        *streams -= 1;
+        if *streams == 0 {
+            // glibc no longer adapts them once they were set. It would have reached about these.
+            set_heap_thresholds(1 << 20, 2 << 20);
+        }
+    }
+}
+
+#[cfg_attr(not(target_env = "gnu"), allow(unused_variables))]
+fn set_heap_thresholds(mmap_bytes: libc::c_int, trim_bytes: libc::c_int) {
     #[cfg(target_env = "gnu")]
     // SAFETY: mallopt takes two numbers.
     unsafe {
-        libc::mallopt(libc::M_MMAP_THRESHOLD, 4 << 20);
-        libc::mallopt(libc::M_TRIM_THRESHOLD, 16 << 20);
+        libc::mallopt(libc::M_MMAP_THRESHOLD, mmap_bytes);
+        libc::mallopt(libc::M_TRIM_THRESHOLD, trim_bytes);
     }
 }
 

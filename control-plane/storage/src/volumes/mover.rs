@@ -285,7 +285,7 @@ impl Mover {
         }
     }
 
-    /// The target syncs the copy, reads it again and installs it before it replies.
+    /// The target syncs, verifies and installs the copy before it replies.
     async fn copy(&self, volume: &Volume, target: &str, copied: &AtomicU64) -> Result<(), VolumeError> {
         let live = self.ops.measure_fully(node_of(volume), volume, Detail::Existence).await?.live;
         let mut chunks = self.ops.read(node_of(volume), std::slice::from_ref(volume), Users::Refuse).await?;

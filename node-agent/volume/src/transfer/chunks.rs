@@ -7,6 +7,7 @@ use bytes::BytesMut;
 use tokio::sync::mpsc::{self, Receiver, Sender, error::SendTimeoutError};
 use trellis_proto::api::capture_reply::Reply;
 use trellis_proto::api::{CaptureReply, VolumeChunk};
+use trellis_sandbox::process::RetainedBuffers;
 
 use super::archive::{ArchiveError, Summary};
 use super::error::{TransferError, blocking};
@@ -37,6 +38,7 @@ pub(super) async fn relay<T: Send + 'static>(
     stall_timeout: Duration,
     interruption: impl Future<Output = TransferError>,
 ) -> Result<T, TransferError> {
+    let _buffers = RetainedBuffers::begin();
     let (chunks, packed) = mpsc::channel(2);
     let mut producing = Box::pin(blocking(move || produce(&chunks)));
     let mut forwarding = Box::pin(forward(packed, out, stall_timeout));

@@ -13,6 +13,7 @@ use trellis_model::storage;
 use trellis_model::volume_move::Move;
 use trellis_proto::api::{VolumeSummary, WriteVolumeRequest};
 use trellis_proto::trash::LiveCopy;
+use trellis_sandbox::process::RetainedBuffers;
 
 use super::archive::{self, Summary, delta};
 use super::context::Context;
@@ -232,6 +233,7 @@ pub(super) async fn forward(
     chunks: Sender<Bytes>,
     stall_timeout: Duration,
 ) -> Result<(), TransferError> {
+    let _buffers = RetainedBuffers::begin();
     loop {
         let next = tokio::select! {
             next = tokio::time::timeout(stall_timeout, messages.try_next()) => next,

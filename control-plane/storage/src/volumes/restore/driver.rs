@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::stream::{self, StreamExt as _};
 use k8s_openapi::api::core::v1::Pod;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tonic::Code;
 use trellis_base::agents::AgentError;
 use trellis_base::reader;
@@ -22,6 +22,7 @@ use crate::volumes::snapshot::{node_of_pod, running_users};
 use crate::volumes::{Refusal, Volume, VolumeError, VolumeOps, claim_name, node_of, refuse_if_moving};
 
 const POLL_PERIOD: Duration = Duration::from_millis(200);
+const FIRST_POLL_PERIOD: Duration = Duration::from_millis(20);
 const RETRY_PERIOD: Duration = Duration::from_secs(1);
 /// Half of what one agent accepts.
 const CONCURRENT_CALLS: usize = 8;
@@ -29,17 +30,33 @@ const CONCURRENT_CALLS: usize = 8;
 enum Next {
     Now,
     After(Duration),
+    /// The client's next step changes the record. A volume can be deleted meanwhile.
+    OnRecordChange,
+    /// Most Pods stop at once, so the first waits are short.
+    Waiting,
     /// A restore begins by annotating its volumes.
     OnVolumeChange,
 }
 
 pub(super) async fn run(ops: &VolumeOps) {
+    let mut record_changes = ops.ops().store().watch_system();
+    let mut poll_period = FIRST_POLL_PERIOD;
     loop {
+        record_changes.mark_unchanged();
         let change = next_change(ops.ops().store(), Resource::PersistentVolume);
         match take_step(ops).await {
             Ok(Next::Now) => tokio::task::yield_now().await,
             Ok(Next::After(delay)) => sleep(delay).await,
+            Ok(Next::OnRecordChange) => {
+                sleep(FIRST_POLL_PERIOD).await;
+                let _ = timeout(POLL_PERIOD, record_changes.changed()).await;
+            }
+            Ok(Next::Waiting) => {
+                sleep(poll_period).await;
+                poll_period = (poll_period * 3 / 2).min(POLL_PERIOD);
+            }
             Ok(Next::OnVolumeChange) => {
+                poll_period = FIRST_POLL_PERIOD;
                 sleep(POLL_PERIOD).await;
                 change.await;
             }
@@ -62,7 +79,7 @@ async fn take_step(ops: &VolumeOps) -> Result<Next, VolumeError> {
     let mut after = synced.record.clone();
     match plan::next_step(round.record) {
         Step::Done => return Ok(Next::OnVolumeChange),
-        Step::AwaitClient => return Ok(Next::After(POLL_PERIOD)),
+        Step::AwaitClient => return Ok(Next::OnRecordChange),
         Step::Decide(Decision::Stop) => {
             // No Pod is stopped for a restore that could not release it.
             let mut strays = strays::find(ops, round.record).await?;
@@ -91,7 +108,7 @@ async fn take_step(ops: &VolumeOps) -> Result<Next, VolumeError> {
     if delays.is_empty() {
         return Ok(Next::Now);
     }
-    Ok(Next::After(if delays.contains(&Delay::Waiting) { POLL_PERIOD } else { RETRY_PERIOD }))
+    Ok(if delays.contains(&Delay::Waiting) { Next::Waiting } else { Next::After(RETRY_PERIOD) })
 }
 
 /// Moves the slowest volumes to `next`, or records that they wait.

@@ -17,11 +17,31 @@ pub(super) fn of_contents(offset: u64, data: &[u8]) -> u64 {
     let mut position = offset;
     for page in data.chunks(PAGE_BYTES) {
         if !is_zero(page) {
-            sum = sum.wrapping_add(mix(mix(position) ^ u64::from(crc32fast::hash(page))));
+            sum = sum.wrapping_add(of_page(position, crc32fast::hash(page)));
         }
         position += PAGE_BYTES as u64;
     }
     sum
+}
+
+/// Like [`of_contents`], and also appends `data` to an archive's checksum. Each page is hashed once for both.
+pub(super) fn of_archived_contents(checksum: &mut crc32fast::Hasher, offset: u64, data: &[u8]) -> u64 {
+    let mut sum = 0_u64;
+    let mut position = offset;
+    for page in data.chunks(PAGE_BYTES) {
+        let mut hasher = crc32fast::Hasher::new();
+        hasher.update(page);
+        checksum.combine(&hasher);
+        if !is_zero(page) {
+            sum = sum.wrapping_add(of_page(position, hasher.finalize()));
+        }
+        position = position.wrapping_add(PAGE_BYTES as u64);
+    }
+    sum
+}
+
+fn of_page(position: u64, crc: u32) -> u64 {
+    mix(mix(position) ^ u64::from(crc))
 }
 
 /// A tree's digest is the wrapping sum over its entries.

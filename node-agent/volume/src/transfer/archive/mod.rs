@@ -18,6 +18,7 @@ mod pack;
 mod parse;
 mod scan;
 mod spool;
+mod tally;
 #[cfg(test)]
 mod tests;
 mod unpack;

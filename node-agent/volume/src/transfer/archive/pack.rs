@@ -101,6 +101,15 @@ impl Output<'_> {
         self.bytes += data.len() as u64;
         writer.write_all(data).map_err(ArchiveError::Stream)
     }
+
+    /// Returns the digest of this part of a file.
+    fn write_contents(&mut self, offset: u64, data: &[u8]) -> Result<u64, ArchiveError> {
+        let Some(writer) = &mut self.writer else { return Ok(digest::of_contents(offset, data)) };
+        let contents = digest::of_archived_contents(&mut self.checksum, offset, data);
+        self.bytes += data.len() as u64;
+        writer.write_all(data).map_err(ArchiveError::Stream)?;
+        Ok(contents)
+    }
 }
 
 /// Fills a buffer with the contents at an offset in the file.
@@ -150,8 +159,7 @@ impl<'a> Packer<'a> {
         for range in pieces(&item.extents, BUFFER_BYTES as u64) {
             let piece = &mut self.buffer[..range.bytes as usize];
             read_at(piece, range.offset)?;
-            contents = contents.wrapping_add(digest::of_contents(range.offset, piece));
-            self.output.write(piece)?;
+            contents = contents.wrapping_add(self.output.write_contents(range.offset, piece)?);
             stored += range.bytes;
         }
         if item.has_more_names {

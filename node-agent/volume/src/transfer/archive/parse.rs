@@ -8,7 +8,7 @@ use rustix::fs::Timespec;
 use tar::{EntryType, Header};
 
 use super::ArchiveError::{self, Damaged};
-use super::digest::is_zero;
+use super::digest::{self, is_zero};
 use super::entry::{Entry, Extent, Kind, Metadata, SELINUX_LABEL, XATTR_PREFIX};
 use super::{
     BLOCK_BYTES, FORMAT_NAME, FORMAT_PREFIX, LAYOUT_LABEL, MAX_DEPTH, MAX_EXTENTS, MAX_METADATA_BYTES, over_limit,
@@ -58,6 +58,13 @@ impl<'a> Parser<'a> {
         self.checksum.update(buffer);
         self.position += buffer.len() as u64;
         Ok(())
+    }
+
+    /// Reads the part of a file that belongs at `offset`, and returns its digest.
+    pub fn read_contents(&mut self, offset: u64, buffer: &mut [u8]) -> Result<u64, ArchiveError> {
+        self.input.read_exact(buffer).map_err(read_error)?;
+        self.position += buffer.len() as u64;
+        Ok(digest::of_archived_contents(&mut self.checksum, offset, buffer))
     }
 
     /// Skips the padding after the previous data.

@@ -263,6 +263,39 @@ fn the_digest_ignores_holes_and_notices_swapped_pages() {
 }
 
 #[test]
+fn one_hash_of_each_page_gives_the_checksum_and_the_digest() {
+    let data = [&[1; 4096][..], &[0; 4096], b"the rest"].concat();
+    let mut checksum = crc32fast::Hasher::new();
+    checksum.update(b"header");
+    assert_eq!(digest::of_archived_contents(&mut checksum, 8192, &data), digest::of_contents(8192, &data));
+    checksum.update(b"padding");
+    assert_eq!(checksum.finalize(), crc32fast::hash(&[&b"header"[..], &data, b"padding"].concat()));
+}
+
+#[test]
+fn the_digest_of_unpacking_is_that_of_the_tree_on_disk() {
+    let root = sample();
+    fs::write(root.path().join("large"), b"0123456789a".repeat(50_001)).unwrap();
+    for name in ["second", "shared/third"] {
+        fs::hard_link(root.path().join("large"), root.path().join(name)).unwrap();
+    }
+    let (archive, sent) = packed(root.path());
+    let (copy, written) = unpacked(&archive).unwrap();
+    assert_eq!(written, sent);
+    assert_eq!(digest_tree(copy.path()).unwrap(), Summary { archive_bytes: 0, ..written });
+}
+
+#[test]
+fn metadata_that_the_file_system_adds_is_a_mismatch() {
+    let root = tempdir().unwrap();
+    fs::write(root.path().join("file"), "text").unwrap();
+    let target = tempdir().unwrap();
+    rustix::fs::setxattr(target.path(), "system.posix_acl_default", &acl(), XattrFlags::empty()).unwrap();
+    let result = unpack(&mut &packed(root.path()).0[..], target.path());
+    assert!(matches!(result, Err(ArchiveError::Mismatch)), "{result:?}");
+}
+
+#[test]
 fn a_released_archive_unpacks() {
     if !rustix::process::geteuid().is_root() {
         return eprintln!("SKIPPED: a_released_archive_unpacks: its files belong to root");

@@ -11,38 +11,50 @@ use rustix::io::Errno;
 use trellis_sandbox::page_cache::Writeback;
 
 use super::digest::{PAGE_BYTES, is_zero};
-use super::entry::{Kind, Metadata};
+use super::entry::{Entry, Kind, Metadata};
 use super::parse::{Parsed, Parser};
 use super::scan::REFERENCE;
+use super::tally::Tally;
 use super::walk::{open_root, path_in};
 use super::{ArchiveError, BUFFER_BYTES, Summary, digest_tree, file_error, refused};
 use crate::store::Pool;
 
-/// Unpacks, syncs, and reads the result again to compare it with the archive's digest. After an error the directory
-/// holds a partial tree.
+/// Unpacks and syncs the tree, and compares it with the archive's digest. After an error the directory holds a partial
+/// tree.
 pub fn unpack(input: &mut dyn Read, root: &Path) -> Result<Summary, ArchiveError> {
     let mut parser = Parser::new(input);
-    let mut tree = Tree { root: Level::new(Vec::new(), open_root(root)?), below: Vec::new() };
+    let mut tree = Tree::open_root(root, Tally::default())?;
     let mut buffer = vec![0; BUFFER_BYTES];
-    let writeback = Writeback::default();
+    let writeback = Writeback::for_tree();
     while let Some(parsed) = parser.next_entry()? {
-        if let Some(file) = tree.create(&parsed)? {
-            write_contents(&mut parser, &parsed, &file, &mut buffer, &writeback)?;
+        match tree.create(&parsed)? {
+            Some(file) => {
+                let contents = write_contents(&mut parser, &parsed, &file, &mut buffer, &writeback)?;
+                tree.complete_file(&parsed.entry, &file, contents)?;
+            }
+            None => tree.complete(parsed)?,
         }
-        tree.complete(parsed)?;
     }
     let expected = parser.finish()?;
-    tree.close()?;
-    let written = digest_tree(root)?;
-    if expected.is_some_and(|expected| expected != written.tree_digest) {
-        return Err(ArchiveError::Mismatch);
-    }
+    writeback.wait_for_sync().map_err(file_error("sync", b""))?;
+    let tallied = tree.close()?;
+    let written = match expected {
+        Some(expected) if expected != tallied.tree_digest => return Err(ArchiveError::Mismatch),
+        Some(_) => tallied,
+        // Another program's archive may omit directories, or return to them.
+        None => digest_tree(root)?,
+    };
     Ok(Summary { archive_bytes: parser.position(), ..written })
 }
 
 /// Builds the tree of [`super::pack::pack_listing`] from the files in `pool`.
-pub(super) fn unpack_listing(parser: &mut Parser<'_>, pool: &Pool, root: &Path) -> Result<(), ArchiveError> {
-    let mut tree = Tree { root: Level::new(Vec::new(), open_root(root)?), below: Vec::new() };
+pub(super) fn unpack_listing(
+    parser: &mut Parser<'_>,
+    pool: &Pool,
+    tally: Tally,
+    root: &Path,
+) -> Result<Summary, ArchiveError> {
+    let mut tree = Tree::open_root(root, tally)?;
     while let Some(parsed) = parser.next_entry()? {
         let path = &parsed.entry.path[..];
         if parsed.extents == [REFERENCE] {
@@ -64,18 +76,18 @@ pub(super) fn unpack_listing(parser: &mut Parser<'_>, pool: &Pool, root: &Path) 
 struct Level {
     name: Vec<u8>,
     directory: OwnedFd,
-    metadata: Option<Metadata>,
+    entry: Option<Entry>,
 }
 
 impl Level {
     fn new(name: Vec<u8>, directory: OwnedFd) -> Self {
-        Self { name, directory, metadata: None }
+        Self { name, directory, entry: None }
     }
 
-    fn apply_metadata(&self) -> Result<(), ArchiveError> {
-        let Some(metadata) = &self.metadata else { return Ok(()) };
-        let applied = apply(self.directory.as_fd(), b".", &Kind::Directory, metadata);
-        applied.map_err(file_error("set the metadata of", &self.name))
+    fn finish(&self, tally: &mut Tally) -> Result<(), ArchiveError> {
+        let Some(Entry { path, metadata, .. }) = &self.entry else { return Ok(()) };
+        apply_to_open(self.directory.as_fd(), metadata).map_err(file_error("set the metadata of", path))?;
+        tally.add(self.directory.as_fd(), b".", path)
     }
 }
 
@@ -83,9 +95,14 @@ impl Level {
 struct Tree {
     root: Level,
     below: Vec<Level>,
+    tally: Tally,
 }
 
 impl Tree {
+    fn open_root(root: &Path, tally: Tally) -> Result<Self, ArchiveError> {
+        Ok(Self { root: Level::new(Vec::new(), open_root(root)?), below: Vec::new(), tally })
+    }
+
     fn current(&mut self) -> &mut Level {
         self.below.last_mut().unwrap_or(&mut self.root)
     }
@@ -94,7 +111,7 @@ impl Tree {
     fn enter(&mut self, path: &[u8]) -> Result<(), ArchiveError> {
         let names: Vec<&[u8]> = components(path).collect();
         let shared = self.below.iter().zip(&names).take_while(|(level, name)| level.name == **name).count();
-        self.below.drain(shared..).rev().try_for_each(|level| level.apply_metadata())?;
+        self.below.drain(shared..).rev().try_for_each(|level| level.finish(&mut self.tally))?;
         for name in &names[shared..] {
             let parent = self.current().directory.as_fd();
             match rustix::fs::mkdirat(parent, *name, Mode::from_raw_mode(0o755)) {
@@ -144,16 +161,25 @@ impl Tree {
     /// Sets the metadata of the entry that was just created.
     fn complete(&mut self, parsed: Parsed) -> Result<(), ArchiveError> {
         let entry = parsed.entry;
-        match entry.kind {
-            Kind::Directory => self.current().metadata = Some(entry.metadata),
-            Kind::HardLink(_) => {}
-            kind => {
-                let (_, name) = split(&entry.path)?;
-                let applied = apply(self.current().directory.as_fd(), name, &kind, &entry.metadata);
-                applied.map_err(file_error("set the metadata of", &entry.path))?;
-            }
+        if entry.kind == Kind::Directory {
+            self.current().entry = Some(entry);
+            return Ok(());
         }
-        Ok(())
+        let (_, name) = split(&entry.path)?;
+        let parent = self.below.last().unwrap_or(&self.root).directory.as_fd();
+        if !matches!(entry.kind, Kind::HardLink(_)) {
+            let applied = apply(parent, name, &entry.kind, &entry.metadata);
+            applied.map_err(file_error("set the metadata of", &entry.path))?;
+        }
+        self.tally.add(parent, name, &entry.path)
+    }
+
+    /// The same for a regular file that is still open. `contents` is the digest of what was written to it.
+    fn complete_file(&mut self, entry: &Entry, file: &File, contents: u64) -> Result<(), ArchiveError> {
+        apply_to_open(file.as_fd(), &entry.metadata).map_err(file_error("set the metadata of", &entry.path))?;
+        let (_, name) = split(&entry.path)?;
+        let parent = self.below.last().unwrap_or(&self.root).directory.as_fd();
+        self.tally.add_file(parent, name, &entry.path, file, contents)
     }
 
     fn open(&self, path: &[u8]) -> Result<OwnedFd, ArchiveError> {
@@ -162,10 +188,11 @@ impl Tree {
     }
 
     /// One `syncfs` is much faster than an `fsync` for each file.
-    fn close(mut self) -> Result<(), ArchiveError> {
+    fn close(mut self) -> Result<Summary, ArchiveError> {
         self.enter(b"")?;
-        self.root.apply_metadata()?;
-        rustix::fs::syncfs(&self.root.directory).map_err(file_error("sync", b""))
+        self.root.finish(&mut self.tally)?;
+        rustix::fs::syncfs(&self.root.directory).map_err(file_error("sync", b""))?;
+        Ok(self.tally.summary)
     }
 }
 
@@ -204,13 +231,25 @@ fn apply(parent: BorrowedFd<'_>, name: &[u8], kind: &Kind, metadata: &Metadata) 
     rustix::fs::utimensat(parent, name, &times, AtFlags::SYMLINK_NOFOLLOW)
 }
 
+/// Like [`apply`], without looking up a name for each step.
+fn apply_to_open(file: BorrowedFd<'_>, metadata: &Metadata) -> Result<(), Errno> {
+    rustix::fs::fchown(file, Some(Uid::from_raw(metadata.uid)), Some(Gid::from_raw(metadata.gid)))?;
+    rustix::fs::fchmod(file, Mode::from_raw_mode(metadata.mode))?;
+    for (key, value) in &metadata.xattrs {
+        rustix::fs::fsetxattr(file, &key[..], value, XattrFlags::empty())?;
+    }
+    rustix::fs::futimens(file, &Timestamps { last_access: metadata.accessed, last_modification: metadata.modified })
+}
+
+/// Returns the digest of the contents.
 fn write_contents(
     parser: &mut Parser<'_>,
     parsed: &Parsed,
     file: &File,
     buffer: &mut [u8],
     writeback: &Writeback,
-) -> Result<(), ArchiveError> {
+) -> Result<u64, ArchiveError> {
+    let mut contents = 0_u64;
     let failed = || file_error("write", &parsed.entry.path);
     if let (true, Kind::File { size }) = (parsed.sparse, &parsed.entry.kind) {
         file.set_len(*size).map_err(failed())?;
@@ -219,7 +258,7 @@ fn write_contents(
         let end = extent.offset + extent.bytes;
         for offset in (extent.offset..end).step_by(BUFFER_BYTES) {
             let piece = &mut buffer[..(end - offset).min(BUFFER_BYTES as u64) as usize];
-            parser.read(piece)?;
+            contents = contents.wrapping_add(parser.read_contents(offset, piece)?);
             if parsed.sparse && piece.chunks(PAGE_BYTES).any(is_zero) {
                 let pages = piece.chunks(PAGE_BYTES).zip((offset..).step_by(PAGE_BYTES));
                 for (page, at) in pages.filter(|(page, _)| !is_zero(page)) {
@@ -231,5 +270,5 @@ fn write_contents(
             writeback.wrote(file, piece.len() as u64).map_err(failed())?;
         }
     }
-    Ok(())
+    Ok(contents)
 }

@@ -106,7 +106,25 @@ pub(super) fn path_in(parent: BorrowedFd<'_>, name: &[u8]) -> PathBuf {
     Path::new("/proc/self/fd").join(parent.as_raw_fd().to_string()).join(OsStr::from_bytes(name))
 }
 
-impl Node<'_> {
+/// Without extended attributes.
+pub(super) fn metadata_of(stat: &Stat) -> Metadata {
+    Metadata {
+        mode: stat.st_mode & 0o7777,
+        uid: stat.st_uid,
+        gid: stat.st_gid,
+        modified: Timespec { tv_sec: stat.st_mtime as _, tv_nsec: stat.st_mtime_nsec as _ },
+        accessed: Timespec { tv_sec: stat.st_atime as _, tv_nsec: stat.st_atime_nsec as _ },
+        xattrs: BTreeMap::new(),
+    }
+}
+
+impl<'a> Node<'a> {
+    /// Inspects one name, outside a walk.
+    pub fn at(parent: BorrowedFd<'a>, name: &'a CStr, path: &'a [u8]) -> Result<Self, ArchiveError> {
+        let stat = rustix::fs::statat(parent, name, AtFlags::SYMLINK_NOFOLLOW).map_err(file_error("inspect", path))?;
+        Ok(Self { parent, name, path, stat })
+    }
+
     pub fn is_directory(&self) -> bool {
         FileType::from_raw_mode(self.stat.st_mode) == FileType::Directory
     }
@@ -134,14 +152,7 @@ impl Node<'_> {
             FileType::CharacterDevice => Kind::Device { block: false, major, minor },
             _ => Kind::File { size: u64::try_from(stat.st_size).unwrap_or(0) },
         };
-        let metadata = Metadata {
-            mode: stat.st_mode & 0o7777,
-            uid: stat.st_uid,
-            gid: stat.st_gid,
-            modified: Timespec { tv_sec: stat.st_mtime as _, tv_nsec: stat.st_mtime_nsec as _ },
-            accessed: Timespec { tv_sec: stat.st_atime as _, tv_nsec: stat.st_atime_nsec as _ },
-            xattrs: self.xattrs()?,
-        };
+        let metadata = Metadata { xattrs: self.xattrs()?, ..metadata_of(stat) };
         Ok(Entry { path: self.path.to_vec(), kind, metadata })
     }
 

@@ -1,9 +1,8 @@
-//! The target's side. It reads each file again after a pass has changed it, for the digest of the tree.
+//! The target's side. It hashes a new file as it arrives, and reads a file again after a later pass has changed it.
 
 use std::collections::HashMap;
-use std::fs::File;
-use std::io::{self, Read};
-use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::io::Read;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use trellis_sandbox::page_cache::Writeback;
@@ -11,9 +10,9 @@ use trellis_sandbox::page_cache::Writeback;
 use super::{BAD_FRAME, Frame, read_error};
 use crate::layout::Layout;
 use crate::store::{Pool, PoolFile};
-use crate::transfer::archive::pack::{Reference, pack_listing};
 use crate::transfer::archive::parse::Parser;
-use crate::transfer::archive::scan::{Inode, extents, pieces};
+use crate::transfer::archive::scan::Inode;
+use crate::transfer::archive::tally::{Tally, read_digest};
 use crate::transfer::archive::unpack::unpack_listing;
 use crate::transfer::archive::{ArchiveError, BUFFER_BYTES, Summary, digest, file_error, peek_layout};
 
@@ -35,28 +34,34 @@ pub(crate) fn receive(
 ) -> Result<Summary, ArchiveError> {
     let files = fill_pool(input, &pool, synced)?;
     let mut parser = Parser::new(input);
-    unpack_listing(&mut parser, &pool, root)?;
+    let written = unpack_listing(&mut parser, &pool, Tally::with_contents(files), root)?;
     let expected = parser.finish()?;
     pool.sync().map_err(file_error("sync", b""))?;
-    let written = pack_listing(root, &|inode| files.get(&inode).copied(), &mut io::sink())?;
     if expected != Some(written.tree_digest) {
         return Err(ArchiveError::Mismatch);
     }
     Ok(Summary { archive_bytes: parser.position(), ..written })
 }
 
-fn fill_pool(input: &mut dyn Read, pool: &Pool, synced: &dyn Fn()) -> Result<HashMap<Inode, Reference>, ArchiveError> {
+/// Returns the digests of the files' contents.
+fn fill_pool(input: &mut dyn Read, pool: &Pool, synced: &dyn Fn()) -> Result<HashMap<Inode, u64>, ArchiveError> {
     let (mut files, mut buffer) = (HashMap::new(), vec![0; BUFFER_BYTES]);
-    let writeback = Writeback::with_background_syncs();
+    let writeback = Writeback::for_tree();
+    let mut highest_id = None;
     let mut frame = Frame::read(input)?;
     loop {
         match frame {
             Frame::File { id, size } => {
                 let file = pool.open(id, size).map_err(file_error("create a file in", b""))?;
-                frame = apply_changes(input, &file, &mut buffer, &writeback)?;
-                let (inode, digest) =
-                    read_back(file.as_file(), &mut buffer).map_err(file_error("read a file in", b""))?;
-                files.insert(inode, Reference { id, digest });
+                let mut appended = (Some(id) > highest_id).then_some(Appended { end: 0, digest: 0 });
+                highest_id = highest_id.max(Some(id));
+                frame = apply_changes(input, &file, &mut appended, &mut buffer, &writeback)?;
+                let contents = match appended {
+                    Some(appended) if appended.is_digest_of(size) => appended.digest,
+                    _ => read_digest(file.as_file()).map_err(file_error("read a file in", b""))?,
+                };
+                let metadata = file.as_file().metadata().map_err(file_error("inspect a file in", b""))?;
+                files.insert((metadata.dev(), metadata.ino()), contents);
                 continue;
             }
             Frame::Remove { id } => pool.remove(id).map_err(file_error("remove a file in", b""))?,
@@ -74,33 +79,55 @@ fn fill_pool(input: &mut dyn Read, pool: &Pool, synced: &dyn Fn()) -> Result<Has
     }
 }
 
+/// What was written to a new file, for as long as each piece lies behind the one before.
+#[derive(Clone, Copy)]
+struct Appended {
+    end: u64,
+    digest: u64,
+}
+
+impl Appended {
+    fn with(self, offset: u64, data: &[u8]) -> Option<Self> {
+        if !self.is_aligned() || offset < self.end || !offset.is_multiple_of(digest::PAGE_BYTES as u64) {
+            return None;
+        }
+        let digest = self.digest.wrapping_add(digest::of_contents(offset, data));
+        Some(Self { end: offset + data.len() as u64, digest })
+    }
+
+    fn is_aligned(self) -> bool {
+        self.end.is_multiple_of(digest::PAGE_BYTES as u64)
+    }
+
+    /// Zeros that complete a page change its digest.
+    fn is_digest_of(self, size: u64) -> bool {
+        self.end == size || (self.end < size && self.is_aligned())
+    }
+}
+
 /// Returns the first frame that is not about this file.
 fn apply_changes(
     input: &mut dyn Read,
     file: &PoolFile,
+    appended: &mut Option<Appended>,
     buffer: &mut [u8],
     writeback: &Writeback,
 ) -> Result<Frame, ArchiveError> {
+    let failed = || file_error("write a file in", b"");
     loop {
-        let applied = match Frame::read(input)? {
-            Frame::Hole(extent) => file.punch_hole(extent.offset, extent.bytes),
+        match Frame::read(input)? {
+            Frame::Hole(extent) => {
+                file.punch_hole(extent.offset, extent.bytes).map_err(failed())?;
+                *appended = appended.filter(|appended| extent.offset >= appended.end);
+            }
             Frame::Data(extent) => {
                 let data = &mut buffer[..extent.bytes as usize];
                 input.read_exact(data).map_err(read_error)?;
-                file.write(data, extent.offset).and_then(|()| writeback.wrote(file.as_file(), extent.bytes))
+                file.write(data, extent.offset).map_err(failed())?;
+                writeback.wrote(file.as_file(), extent.bytes).map_err(failed())?;
+                *appended = appended.and_then(|appended| appended.with(extent.offset, data));
             }
             other => return Ok(other),
-        };
-        applied.map_err(file_error("write a file in", b""))?;
+        }
     }
-}
-
-fn read_back(file: &File, buffer: &mut [u8]) -> io::Result<(Inode, u64)> {
-    let (metadata, mut sum) = (file.metadata()?, 0_u64);
-    for extent in pieces(&extents(file, metadata.len())?, buffer.len() as u64) {
-        let data = &mut buffer[..extent.bytes as usize];
-        file.read_exact_at(data, extent.offset)?;
-        sum = sum.wrapping_add(digest::of_contents(extent.offset, data));
-    }
-    Ok(((metadata.dev(), metadata.ino()), sum))
 }
