@@ -12,6 +12,7 @@ pub mod accessors;
 pub mod apply;
 pub mod autoscaling;
 pub mod backup;
+pub mod backup_location;
 pub mod batch;
 pub mod canonical;
 pub mod capabilities;

@@ -14,6 +14,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 
+use crate::backup_location::{InvalidUrl, Location};
 use crate::batch::Schedule;
 use crate::dual_stack::{RangeError, Ranges, Requested};
 use crate::duration::Syntax;
@@ -357,19 +358,29 @@ fn secret_name(text: &str) -> Result<String, String> {
 }
 
 fn backup_destination(text: &str) -> Result<BackupDestination, String> {
-    if let Some(repository) = text.strip_prefix("restic:") {
-        // For sftp: and rclone:, restic would start another program.
-        let is_allowed = ["/", "s3:", "rest:"].iter().any(|start| repository.starts_with(start));
-        if !is_allowed || s3::may_hold_credentials(text) || text.contains(char::is_control) {
-            return Err("must be restic:/PATH, restic:s3:URL or restic:rest:URL, without credentials".to_owned());
+    match Location::parse(text) {
+        Location::S3(prefix) => Ok(BackupDestination::S3(prefix)),
+        Location::Restic(repository, None) => scheduled_repository(repository),
+        // The setting names no backup, so a `#` is part of the repository's path.
+        Location::Restic(start, Some(rest)) => scheduled_repository(format!("{start}#{rest}")),
+        Location::Invalid(InvalidUrl::Repository) => Err(EXPECTED_REPOSITORY.to_owned()),
+        Location::Invalid(why) => Err(why.to_string()),
+        Location::File(_) | Location::Stdio => {
+            let directory = backup_directory(text).map_err(|why| format!("{why}, or s3://BUCKET/PATH"))?;
+            Ok(directory.map_or(BackupDestination::Auto, BackupDestination::Directory))
         }
-        return Ok(BackupDestination::Restic(repository.to_owned()));
     }
-    if !text.starts_with('/') && text.contains("://") {
-        return text.parse().map(BackupDestination::S3).map_err(|why: InvalidAddress| why.to_string());
+}
+
+const EXPECTED_REPOSITORY: &str = "must be restic:/PATH, restic:s3:URL or restic:rest:URL, without credentials";
+
+fn scheduled_repository(repository: String) -> Result<BackupDestination, String> {
+    // For sftp: and rclone:, restic would start another program.
+    let is_allowed = ["/", "s3:", "rest:"].iter().any(|start| repository.starts_with(start));
+    if !is_allowed || repository.contains(['@', '?']) || repository.contains(char::is_control) {
+        return Err(EXPECTED_REPOSITORY.to_owned());
     }
-    let directory = backup_directory(text).map_err(|why| format!("{why}, or s3://BUCKET/PATH"))?;
-    Ok(directory.map_or(BackupDestination::Auto, BackupDestination::Directory))
+    Ok(BackupDestination::Restic(repository))
 }
 
 fn backup_schedule(text: &str) -> Result<Option<Schedule>, String> {
@@ -554,6 +565,7 @@ mod tests {
     #[test]
     fn credentials_are_neither_accepted_nor_quoted() {
         assert_eq!(find("backup-directory").unwrap().validate("s3://bucket/home"), Ok(()));
+        assert_eq!(backup_destination("restic:/disk#2"), Ok(BackupDestination::Restic("/disk#2".into())));
         for (name, text) in [
             ("backup-directory", "s3://id:Hunter2@bucket/home"),
             ("backup-s3-endpoint", "https://id:Hunter2@s3.example"),

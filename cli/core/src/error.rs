@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use tonic::{Code, Status};
+use trellis_model::backup_location::InvalidUrl;
 use trellis_proto::file::FileError;
 use trellis_proto::status;
 
@@ -242,6 +243,12 @@ pub(crate) fn server_text(s: &Status) -> String {
 /// Turns an error into one that names the file.
 pub fn about<E: std::fmt::Display>(path: &Path) -> impl Fn(E) -> CliError {
     move |error| CliError::Local(format!("{}: {error}", path.display()))
+}
+
+impl From<&InvalidUrl> for CliError {
+    fn from(error: &InvalidUrl) -> Self {
+        Self::Usage(error.to_string())
+    }
 }
 
 #[cfg(test)]

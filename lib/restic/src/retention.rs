@@ -33,6 +33,12 @@ enum Coverage {
     VolumeDeleted,
 }
 
+enum Step<'a> {
+    Forget(Vec<&'a Snapshot>),
+    /// Frees the data that no snapshot needs.
+    Prune,
+}
+
 impl Verified {
     fn coverage(&self, snapshot: &Snapshot) -> Coverage {
         let found = match snapshot.tag(VOLUME_TAG) {
@@ -57,8 +63,24 @@ impl Catalog {
     /// Deletes the backups `expired`, except those with a volume that `verified` lacks. Also deletes the snapshots
     /// without objects that it supersedes, if `is_managed` accepts their backup's name.
     pub fn expire(&self, verified: &Verified, expired: &[String], is_managed: impl Fn(&str) -> bool) -> io::Result<()> {
+        for step in self.plan_expiry(verified, expired, is_managed)? {
+            match step {
+                Step::Forget(snapshots) => self.forget(&snapshots)?,
+                Step::Prune => self.prune(&[])?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs no restic. The objects go first, so that no backup is ever listed without its volumes.
+    fn plan_expiry(
+        &self,
+        verified: &Verified,
+        expired: &[String],
+        is_managed: impl Fn(&str) -> bool,
+    ) -> Result<[Step<'_>; 3], Error> {
         if !self.find(&verified.name).is_some_and(|objects| self.has_its_volumes(objects)) {
-            return Err(Error::Failed("a snapshot of the new backup was deleted".into()).into());
+            return Err(Error::Failed("a snapshot of the new backup was deleted".into()));
         }
         let missing = self.volumes().filter(|(_, volume)| verified.coverage(volume) == Coverage::Missing);
         let needed: BTreeSet<&str> = missing.map(|(group, _)| group).collect();
@@ -75,10 +97,7 @@ impl Catalog {
             Coverage::Missing => false,
         });
         let volumes: Vec<&Snapshot> = of_expired.chain(superseded).map(|(_, volume)| volume).collect();
-
-        self.forget(&objects)?;
-        self.forget(&volumes)?;
-        self.prune(&[])
+        Ok([Step::Forget(objects), Step::Forget(volumes), Step::Prune])
     }
 
     /// After the backup `name` did not fit, deletes the snapshots that it has left. Those of earlier failures go too, if

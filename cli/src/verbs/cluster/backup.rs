@@ -4,6 +4,7 @@ use std::io::ErrorKind;
 
 use tonic::{Code, Status};
 use trellis_backup::format::{self, Contents, Cost, Writer};
+use trellis_backup::output::Output;
 use trellis_proto::api::CreateBackupRequest;
 use trellis_proto::api::backup_part::Part;
 use trellis_proto::api::backup_volume_end::State;
@@ -11,7 +12,7 @@ use trellis_proto::api::backups_client::BackupsClient;
 use trellis_proto::export::ExportReport;
 use trellis_proto::passphrase::visible;
 
-use super::destination::{Destination, Output};
+use super::destination::{Destination, room_bytes};
 use super::location::{self, Location};
 use super::{backups, left_out, prompt};
 use crate::error::CliError;
@@ -157,7 +158,7 @@ async fn attempt(
 ) -> Result<Contents, Failure> {
     let interruption = destination.interruption().map_err(CliError::local)?;
     let out = destination.create()?;
-    request.room_bytes = request.room_bytes.or_else(|| out.room_bytes());
+    request.room_bytes = request.room_bytes.or_else(|| room_bytes(&out));
     let contents = tokio::select! {
         written = download(session, request, passphrase, destination, &out) => written?,
         _ = interruption => return Err(CliError::local("interrupted; nothing was written").into()),
@@ -171,7 +172,7 @@ async fn download(
     request: CreateBackupRequest,
     passphrase: &[u8],
     destination: &Destination,
-    out: &Output,
+    out: &Output<'_>,
 ) -> Result<Contents, Failure> {
     let failed = |error| Failure::of_writing(destination, error);
     let writer = output::at_the_readers_pace(|| Writer::new(out, passphrase, Cost::DEFAULT, request.volumes));

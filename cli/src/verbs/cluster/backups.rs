@@ -14,7 +14,7 @@ use trellis_restic::{Catalog, Repository};
 
 use super::backup_status::time;
 use super::left_out::{self, bullets, count};
-use super::location::{InvalidUrl, Location};
+use super::location::{InvalidUrl, Location, LocationExt as _};
 use super::prompt;
 
 use crate::error::CliError;

@@ -1,18 +1,17 @@
 //! Where `cluster backup` writes. A file or an object gets its name only when all of it is written.
 
-use std::cell::RefCell;
 use std::fs::{self, File};
 use std::io::{self, IsTerminal as _, Write};
 use std::path::PathBuf;
 
 use tempfile::TempDir;
-use trellis_backup::format::{self, Partial, Writer};
+use trellis_backup::format::{self, Partial};
+use trellis_backup::output::Output;
 use trellis_model::s3::Url;
-use trellis_proto::api::backup_part::Part;
-use trellis_restic::Repository;
-use trellis_s3::{Bucket, Upload};
+use trellis_restic::{Repository, Upload};
+use trellis_s3::Bucket;
 
-use super::location::{InvalidUrl, Location, bucket_of};
+use super::location::{InvalidUrl, Location, LocationExt as _, bucket_of};
 use crate::error::{CliError, about};
 use crate::platform::{self, Writeback};
 
@@ -128,44 +127,38 @@ impl Destination {
         }))
     }
 
-    pub(crate) fn create(&self) -> Result<Output, CliError> {
-        let output = match self {
+    pub(crate) fn create(&self) -> Result<Output<'static>, CliError> {
+        self.begin().map_err(|error| self.failed(error.into()))
+    }
+
+    fn begin(&self) -> io::Result<Output<'static>> {
+        match self {
             Self::File { path, .. } => {
-                let writeback = Writeback::with_background_syncs();
-                Partial::create(path).map(|partial| Output::File(partial, path.clone(), writeback))
+                let partial = Partial::create(path)?;
+                let out =
+                    PacedFile { file: partial.file().try_clone()?, writeback: Writeback::with_background_syncs() };
+                Ok(Output::file(partial, path.clone(), out))
             }
-            Self::Stdout => trellis_atomic_file::make_private(io::stdout())
-                .and_then(|()| platform::duplicate(io::stdout()))
-                .map(Output::Stdout),
-            Self::S3 { bucket, url, .. } => {
-                bucket.upload(url.key()).map(|upload| Output::S3(Box::new(upload))).map_err(io::Error::from)
+            Self::Stdout => {
+                trellis_atomic_file::make_private(io::stdout())?;
+                platform::duplicate(io::stdout()).map(Output::stream)
             }
+            Self::S3 { bucket, url, .. } => Output::object(bucket, url),
             Self::Restic(restic) => {
                 let name = jiff::Timestamp::now().strftime("manual-%Y%m%dT%H%M%S%3fZ.backup").to_string();
-                let upload = trellis_restic::Upload::begin(restic.repository.clone(), name);
-                upload.and_then(|upload| Ok(Output::Restic(tempfile::tempfile()?, Box::new(upload.into()))))
+                Output::snapshots(Upload::begin(restic.repository.clone(), name)?)
             }
-        };
-        output.map_err(|error| self.failed(error.into()))
+        }
     }
 
     /// Makes the backup durable under its name.
-    pub(crate) fn commit(&self, output: Output) -> Result<(), CliError> {
+    pub(crate) fn commit(&self, output: Output<'_>) -> Result<(), CliError> {
         // A backup can take hours.
         self.refuse_existing()?;
-        let committed = match output {
-            Output::File(partial, path, writeback) => writeback.wait_for_sync().and_then(|()| partial.persist(&path)),
-            Output::Stdout(file) if file.metadata().is_ok_and(|found| found.is_file()) => {
-                trellis_atomic_file::sync(&file)
-            }
-            Output::Stdout(_) => Ok(()),
-            Output::S3(upload) => upload.finish().map(drop).map_err(io::Error::from),
-            Output::Restic(objects, upload) => {
-                eprintln!("verifying the backup");
-                upload.into_inner().finish(objects).map(drop)
-            }
-        };
-        committed.map_err(|error| self.failed(error.into()))
+        if matches!(self, Self::Restic(_)) {
+            eprintln!("verifying the backup");
+        }
+        output.commit().map(drop).map_err(|error| self.failed(error.into()))
     }
 
     pub(crate) fn failed(&self, error: format::Error) -> CliError {
@@ -181,50 +174,27 @@ impl Destination {
     }
 }
 
-/// An unfinished backup. Dropping it removes the file or aborts the upload.
-pub(crate) enum Output {
-    File(Partial, PathBuf, Writeback),
-    Stdout(File),
-    S3(Box<Upload>),
-    /// With a temporary file for the objects.
-    Restic(File, Box<RefCell<trellis_restic::Upload>>),
+/// How large the backup may be, if that is known.
+pub(crate) fn room_bytes(output: &Output<'_>) -> Option<u64> {
+    // Some network file systems report no free space at all.
+    let available = platform::available_bytes(output.partial_file()?).ok().filter(|bytes| *bytes > 0)?;
+    Some(available - SPARE_BYTES.min(available / 10))
 }
 
-impl Output {
-    /// How large the backup may be, if that is known.
-    pub(crate) fn room_bytes(&self) -> Option<u64> {
-        let Self::File(partial, ..) = self else { return None };
-        // Some network file systems report no free space at all.
-        let available = platform::available_bytes(partial.file()).ok().filter(|bytes| *bytes > 0)?;
-        Some(available - SPARE_BYTES.min(available / 10))
-    }
-
-    pub(crate) fn append(&self, writer: &mut Writer<&Self>, part: Part) -> Result<(), format::Error> {
-        match (self, &part) {
-            (Self::Restic(_, upload), _) => {
-                return upload.borrow_mut().divert(part)?.into_iter().try_for_each(|part| writer.append(part));
-            }
-            (Self::S3(upload), Part::Head(head)) => upload.expect_size(head.expected_bytes),
-            _ => {}
-        }
-        writer.append(part)
-    }
+/// Goes to disk as it grows, so that it does not hold up the log of a member on the same disk.
+struct PacedFile {
+    file: File,
+    writeback: Writeback,
 }
 
-impl Write for &Output {
+impl Write for PacedFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        match *self {
-            Output::File(partial, _, writeback) => {
-                let written = partial.file().write(bytes)?;
-                writeback.wrote(partial.file(), written as u64).map(|()| written)
-            }
-            Output::Stdout(file) | Output::Restic(file, _) => (&*file).write(bytes),
-            Output::S3(upload) => upload.as_ref().write(bytes),
-        }
+        let written = self.file.write(bytes)?;
+        self.writeback.wrote(&self.file, written as u64).map(|()| written)
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        Ok(())
+        self.writeback.wait_for_sync()
     }
 }
 

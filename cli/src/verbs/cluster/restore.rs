@@ -5,13 +5,13 @@
 use jiff::Timestamp;
 use serde_json::json;
 use trellis_backup::format::{Contents, Intact, Reader, Unverified, Volume};
+use trellis_backup::source::{Source, SourceReader};
 use trellis_proto::pki::{self, CertificateAuthority, Key};
 use trellis_proto::recovery::Manifest;
 
-use super::location::Location;
+use super::location::{Location, LocationExt as _};
 use super::restore_volumes::{self, Archives, Consent};
-use super::source::{Source, SourceReader};
-use super::{Machine, Place, backups, left_out, missing_images, prompt, restore_namespace};
+use super::{Machine, Place, backups, left_out, missing_images, prompt, restore_namespace, source};
 use crate::error::CliError;
 use crate::global::Global;
 use crate::output;
@@ -87,7 +87,7 @@ pub(crate) struct Restored {
 impl Backup {
     fn open(args: &Args, ask: impl Fn() -> Result<prompt::Passphrase, CliError>) -> Result<Self, CliError> {
         let (location, mut entered) = (&args.file, None);
-        let source = Source::open(location, args.dry_run, || ask().inspect(|typed| entered = Some(typed.clone())))?;
+        let source = source::open(location, args.dry_run, || ask().inspect(|typed| entered = Some(typed.clone())))?;
         let file = Unverified::open(source.reader()).map_err(location.about())?;
         let passphrase = entered.map_or_else(ask, Ok);
         if matches!(passphrase, Err(CliError::Usage(_))) {
@@ -106,8 +106,7 @@ impl Backup {
         });
         let listed = volumes.as_deref_mut().unwrap_or_default();
         // A dry run calls the whole backup intact.
-        source
-            .verify_volumes(&reader, listed, |volume| args.dry_run || args.may_restore(volume))
+        source::verify_volumes(&source, &reader, listed, |volume| args.dry_run || args.may_restore(volume))
             .map_err(location.about())?;
         Ok(Self { ca: ca.map_err(location.about())?, manifest, volumes, source, reader })
     }

@@ -1,17 +1,15 @@
 //! Opens a backup for repeated reading: a restore verifies all of it before it changes anything.
 
 use std::fs::{self, File};
-use std::io::{self, IsTerminal as _, Read, Seek, SeekFrom, Write as _};
+use std::io::{self, IsTerminal as _, Read, Seek as _, Write as _};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::SystemTime;
 
 use trellis_backup::format::{self, Intact, Reader, Volume};
+use trellis_backup::source::{Source, SourceReader};
 use trellis_model::s3::Url;
-use trellis_restic::{Catalog, Reference, Repository};
-use trellis_s3::Object;
+use trellis_restic::{Catalog, Repository};
 
-use super::location::{Location, bucket_of};
+use super::location::{Location, LocationExt as _, bucket_of};
 use super::prompt::{self, Passphrase};
 use crate::error::CliError;
 use crate::output;
@@ -26,131 +24,62 @@ const CHUNK_BYTES: u64 = 1 << 20;
 /// A download takes at most a quarter of the free space, because the volumes may be restored to the same disk.
 const SPACE_PER_DOWNLOADED_BYTE: u64 = 4;
 
-/// An open backup. If the original is replaced, readers get the old bytes or an error.
-pub(crate) struct Source {
-    location: Location,
-    data: Data,
-    /// The volumes' data, if the backup is in a repository.
-    catalog: Option<Catalog>,
-}
-
-#[derive(Clone)]
-enum Data {
-    /// With its modification time when it was opened.
-    File(Arc<File>, Option<SystemTime>),
-    /// Downloaded again by each reader.
-    Remote(Box<Object>),
-}
-
-impl Data {
-    fn file(file: File) -> Self {
-        let opened = modified(&file);
-        Self::File(Arc::new(file), opened)
-    }
-
-    fn size(&self) -> io::Result<u64> {
-        match self {
-            Self::File(file, _) => Ok(file.metadata()?.len()),
-            Self::Remote(object) => Ok(object.size()),
-        }
-    }
-
-    fn reader(&self) -> SourceReader {
-        SourceReader { data: self.clone(), position: 0 }
-    }
-}
-
-impl Source {
-    /// Blocks until a pipe or a download has ended. Only a repository needs the passphrase.
-    pub(crate) fn open(
-        location: &Location,
-        is_dry_run: bool,
-        passphrase: impl FnOnce() -> Result<Passphrase, CliError>,
-    ) -> Result<Self, CliError> {
-        let data = match location {
-            Location::File(path) => Data::file(open_path(path).map_err(location.about())?),
-            Location::Stdio => Data::file(open_stdin()?),
-            Location::S3(url) => open_object(url, location)?,
-            Location::Restic(repository, name) => {
-                let mut opened = Repository::new(repository, &passphrase()?);
-                // A dry run must see what a new machine would. A real restore may use whatever helps.
-                if is_dry_run {
-                    opened.disable_cache();
-                }
-                return Self::open_snapshots(repository, name.as_deref(), &opened).map_err(location.about());
+/// Blocks until a pipe or a download has ended. Only a repository needs the passphrase.
+pub(crate) fn open(
+    location: &Location,
+    is_dry_run: bool,
+    passphrase: impl FnOnce() -> Result<Passphrase, CliError>,
+) -> Result<Source, CliError> {
+    let file = match location {
+        Location::File(path) => SourceReader::file(open_path(path).map_err(location.about())?),
+        Location::Stdio => SourceReader::file(open_stdin()?),
+        Location::S3(url) => open_object(url, location)?,
+        Location::Restic(repository, name) => {
+            let mut opened = Repository::new(repository, &passphrase()?);
+            // A dry run must see what a new machine would. A real restore may use whatever helps.
+            if is_dry_run {
+                opened.disable_cache();
             }
-            Location::Invalid(error) => return Err(error.into()),
-        };
-        Ok(Self { location: location.clone(), data, catalog: None })
-    }
-
-    fn open_snapshots(repository: &str, name: Option<&str>, opened: &Repository) -> Result<Self, format::Error> {
-        let catalog = Catalog::read(opened)?;
-        if let Some(why) = catalog.describe_unreadable()? {
-            eprintln!("Warning: {why}");
+            return open_snapshots(repository, name.as_deref(), &opened).map_err(location.about());
         }
-        let name = name.map_or_else(|| catalog.newest(), Ok)?;
-        if let Some(other) = catalog.alternative_with_volumes(name) {
-            let other = Location::Restic(repository.to_owned(), Some(other.to_owned())).argument();
-            let warning = format!("Warning: {name} has no volumes. The newest backup that has them is {other}");
-            eprintln!("{}", output::escaped(&warning));
-        }
-        let objects = Spool::create()?.fill(catalog.objects(name)?, &Progress::new("downloading", 0))?;
-        // A resumed restore must not take a newer backup.
-        let location = Location::Restic(repository.to_owned(), Some(name.to_owned()));
-        Ok(Self { location, data: Data::file(objects), catalog: Some(catalog) })
-    }
-
-    pub(crate) fn volume_data(
-        &self,
-        reader: &Reader<SourceReader>,
-        volume: &Volume,
-    ) -> Result<Box<dyn Read + Send>, format::Error> {
-        let data = reader.volume_data(self.reader(), volume)?;
-        let Some(catalog) = &self.catalog else { return Ok(Box::new(data)) };
-        Ok(Box::new(catalog.volume(&Reference::read(data)?)?))
-    }
-
-    /// Finds the sizes of the volumes in a repository, and reads those that are needed. A file is verified already.
-    pub(crate) fn verify_volumes(
-        &self,
-        reader: &Reader<SourceReader>,
-        volumes: &mut [Volume],
-        is_needed: impl Fn(&Volume) -> bool,
-    ) -> Result<(), format::Error> {
-        let Some(catalog) = &self.catalog else { return Ok(()) };
-        for volume in volumes.iter_mut().filter(|volume| volume.is_included()) {
-            let reference = Reference::read(reader.volume_data(self.reader(), volume)?)?;
-            volume.bytes = reference.bytes;
-            if is_needed(volume) {
-                let progress = Progress::new(&format!("verifying {}", volume.id.claim), volume.bytes);
-                let (mut archive, mut total) = (catalog.volume(&reference)?, 0);
-                while let bytes @ 1.. = io::copy(&mut archive.by_ref().take(CHUNK_BYTES), &mut io::sink())? {
-                    progress.advance(bytes);
-                    total += bytes;
-                }
-                // `restic repair snapshots` cuts lost chunks out of a file.
-                if total != volume.bytes {
-                    let why = format!("{:?} has {total} of its {} bytes", volume.id.claim, volume.bytes);
-                    return Err(io::Error::from(trellis_restic::Error::Unreadable(why)).into());
-                }
-            }
-        }
-        Ok(())
-    }
-
-    pub(crate) fn location(&self) -> &Location {
-        &self.location
-    }
-
-    /// A reader at the start, independent of all others.
-    pub(crate) fn reader(&self) -> SourceReader {
-        self.data.reader()
-    }
+        Location::Invalid(error) => return Err(error.into()),
+    };
+    Ok(Source::new(location.clone(), file))
 }
 
-fn modified(file: &File) -> Option<SystemTime> {
-    file.metadata().ok()?.modified().ok()
+fn open_snapshots(repository: &str, name: Option<&str>, opened: &Repository) -> Result<Source, format::Error> {
+    let catalog = Catalog::read(opened)?;
+    if let Some(why) = catalog.describe_unreadable()? {
+        eprintln!("Warning: {why}");
+    }
+    let name = name.map_or_else(|| catalog.newest(), Ok)?;
+    if let Some(other) = catalog.alternative_with_volumes(name) {
+        let other = Location::Restic(repository.to_owned(), Some(other.to_owned())).argument();
+        let warning = format!("Warning: {name} has no volumes. The newest backup that has them is {other}");
+        eprintln!("{}", output::escaped(&warning));
+    }
+    let objects = Spool::create()?.fill(catalog.objects(name)?, &Progress::new("downloading", 0))?;
+    // A resumed restore must not take a newer backup.
+    let location = Location::Restic(repository.to_owned(), Some(name.to_owned()));
+    Ok(Source::in_repository(location, objects, catalog))
+}
+
+/// Finds the sizes of the volumes in a repository, and reads those that are needed. A file is verified already.
+pub(crate) fn verify_volumes(
+    source: &Source,
+    reader: &Reader<SourceReader>,
+    volumes: &mut [Volume],
+    is_needed: impl Fn(&Volume) -> bool,
+) -> Result<(), format::Error> {
+    for volume in volumes.iter_mut().filter(|volume| volume.is_included()) {
+        let Some(snapshot) = source.snapshot_of(reader, volume)? else { continue };
+        volume.bytes = snapshot.bytes();
+        if is_needed(volume) {
+            let progress = Progress::new(&format!("verifying {}", volume.id.claim), volume.bytes);
+            snapshot.verify(&volume.id.claim, |bytes| progress.advance(bytes))?;
+        }
+    }
+    Ok(())
 }
 
 fn open_path(path: &Path) -> Result<File, format::Error> {
@@ -174,15 +103,15 @@ fn open_stdin() -> Result<File, CliError> {
 }
 
 /// With a local copy, the restore no longer depends on the server, which may run in the cluster that is restored.
-fn open_object(url: &Url, location: &Location) -> Result<Data, CliError> {
+fn open_object(url: &Url, location: &Location) -> Result<SourceReader, CliError> {
     let object = bucket_of(url)?.open(url.key()).map_err(location.about())?;
     let bytes = object.size();
-    let remote = Data::Remote(Box::new(object));
+    let remote = SourceReader::object(object);
     let Some(spool) = Spool::create().ok().filter(|spool| spool.suits_download(bytes)) else {
         eprintln!("No disk space for a copy of {} in TMPDIR; each pass over the backup reads it from S3.", size(bytes));
         return Ok(remote);
     };
-    spool.fill(remote.reader(), &Progress::new("downloading", bytes)).map(Data::file).map_err(location.about())
+    spool.fill(remote, &Progress::new("downloading", bytes)).map(SourceReader::file).map_err(location.about())
 }
 
 fn seekable(mut input: File) -> Result<File, format::Error> {
@@ -250,50 +179,17 @@ fn cannot_spool(directory: &Path, error: &io::Error) -> io::Error {
     io::Error::other(format!("cannot keep a temporary copy in {directory}: {error}; set TMPDIR to another directory"))
 }
 
-pub(crate) struct SourceReader {
-    data: Data,
-    position: u64,
-}
-
-impl Read for SourceReader {
-    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        let length = match &mut self.data {
-            // Otherwise the objects would be replaced before the damage to a volume's data is found.
-            Data::File(file, opened) if modified(file) != *opened => {
-                return Err(io::Error::other("the backup file was modified while it was being read"));
-            }
-            Data::File(file, _) => platform::read_at(file, out, self.position)?,
-            Data::Remote(object) => object.read_at(out, self.position)?,
-        };
-        self.position += length as u64;
-        Ok(length)
-    }
-}
-
-impl Seek for SourceReader {
-    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
-        let position = match to {
-            SeekFrom::Start(position) => Some(position),
-            SeekFrom::Current(offset) => self.position.checked_add_signed(offset),
-            SeekFrom::End(offset) => self.data.size()?.checked_add_signed(offset),
-        };
-        self.position = position.ok_or(io::ErrorKind::InvalidInput)?;
-        Ok(self.position)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
     use std::os::fd::OwnedFd;
-    use std::os::unix::fs::FileExt as _;
 
     use super::*;
 
-    fn piped(mut input: impl Read + Send + 'static) -> Result<Data, format::Error> {
+    fn piped(mut input: impl Read + Send + 'static) -> Result<SourceReader, format::Error> {
         let (reader, mut writer) = io::pipe().unwrap();
         std::thread::spawn(move || io::copy(&mut input, &mut writer));
-        seekable(OwnedFd::from(reader).into()).map(Data::file)
+        seekable(OwnedFd::from(reader).into()).map(SourceReader::file)
     }
 
     fn fixture() -> File {
@@ -303,28 +199,17 @@ mod tests {
     #[test]
     fn a_pipe_has_independent_readers() {
         let data = piped(fixture()).unwrap();
-        let (mut first, mut magic) = (data.reader(), [0; 7]);
-        assert!(Intact::check(data.reader()).is_ok());
+        let mut first = data.clone();
+        let mut magic = [0; 7];
+        assert!(Intact::check(data).is_ok());
         first.read_exact(&mut magic).unwrap();
         assert_eq!(&magic, b"TRLBACK");
     }
 
     #[test]
-    fn a_change_after_verification_fails_the_next_read_of_any_part() {
-        let mut file = tempfile::tempfile().unwrap();
-        let length = io::copy(&mut fixture(), &mut file).unwrap();
-        file.set_modified(SystemTime::UNIX_EPOCH).unwrap();
-        let data = Data::file(file.try_clone().unwrap());
-        assert!(Intact::check(data.reader()).is_ok());
-        file.write_all_at(b"x", length - 1).unwrap();
-        let error = data.reader().read_exact(&mut [0; 7]).unwrap_err();
-        assert!(error.to_string().contains("was modified"), "{error}");
-    }
-
-    #[test]
     fn a_truncated_empty_or_endless_pipe_is_refused() {
         let truncated = piped(fixture().take(fixture().metadata().unwrap().len() - 1)).unwrap();
-        assert!(matches!(Intact::check(truncated.reader()), Err(format::Error::Damaged(_))));
+        assert!(matches!(Intact::check(truncated), Err(format::Error::Damaged(_))));
         assert!(matches!(piped(io::empty()), Err(format::Error::NotABackup)));
         assert!(matches!(piped(io::repeat(0)), Err(format::Error::NotABackup)));
     }

@@ -7,6 +7,7 @@ use anyhow::Context as _;
 use futures::future::join_all;
 use tokio::time::timeout;
 use trellis_apiserver::settings;
+use trellis_backup::retention::Kind;
 use trellis_model::settings::{BACKUP_DESTINATION, BACKUP_S3_COPY, BackupDestination, Settings};
 use trellis_proto::api::scheduled_backups_client::ScheduledBackupsClient;
 use trellis_proto::api::{ListBackupsReply, ListBackupsRequest, StoredBackup};
@@ -15,7 +16,6 @@ use trellis_proto::patience::stretched;
 use trellis_proto::tls::ClientTls;
 use trellis_store::raft::Member;
 
-use super::retention::Kind;
 use super::schedule::Record;
 use super::scheduled::Scheduler;
 

@@ -4,15 +4,13 @@
 pub mod attachments;
 mod catalog;
 pub mod copies;
-mod destination;
-mod directory;
 mod inventory;
+mod job;
 pub mod namespace;
 mod requester;
 #[cfg(test)]
 mod restic_tests;
 pub mod restored;
-mod retention;
 mod room;
 pub mod schedule;
 pub mod scheduled;

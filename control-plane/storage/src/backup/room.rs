@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, Write};
 
-use super::directory::Directory;
-use super::retention::{Names, Retention, Stored};
+use trellis_backup::directory::Directory;
+use trellis_backup::retention::{Names, Retention, Stored};
 
 /// A backup leaves 11% or 11 GiB free, whichever is less. By default, agents evict Pods at 10% or 10 GiB.
 const RESERVED_PERCENT: u64 = 11;
@@ -200,8 +200,8 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use jiff::Timestamp;
     use tempfile::TempDir;
+    use trellis_backup::retention::Kind;
 
-    use super::super::retention::Kind;
     use super::*;
 
     const GIB: u64 = 1 << 30;

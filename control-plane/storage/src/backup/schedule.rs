@@ -7,6 +7,7 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
 use trellis_backup::format::Volume;
+use trellis_backup::retention::Retention;
 use trellis_model::batch::Schedule;
 use trellis_model::settings::{
     BACKUP_DESTINATION, BACKUP_RETENTION, BACKUP_S3_COPY, BACKUP_SCHEDULE, BackupDestination, Settings,
@@ -15,8 +16,6 @@ use trellis_proto::api::backup_volume_end::State;
 use trellis_proto::api::{BackupVolume, BackupVolumeEnd, OmittedVolume};
 use trellis_proto::export::ExportReport;
 use trellis_store::{Op, Store, SysWhen};
-
-use super::retention::Retention;
 
 const KEY: &str = "backups/scheduled";
 /// Written to ask for a run. It has no value: its revision is the ticket.

@@ -12,9 +12,9 @@ pub(super) struct Watchdog(watch::Sender<bool>);
 
 impl Watchdog {
     pub fn watch<T>(&self, call: impl FnOnce() -> T) -> T {
-        self.0.send_replace(true);
+        let was_busy = self.0.send_replace(true);
         let result = call();
-        self.0.send_replace(false);
+        self.0.send_replace(was_busy);
         result
     }
 
@@ -56,6 +56,11 @@ mod tests {
         let limit = Duration::from_millis(5);
         watchdog.watch(|| ());
         assert!(timeout(limit * 10, watchdog.expired(limit)).await.is_err(), "waiting for a node is no stall");
+
+        watchdog.watch(|| {
+            watchdog.watch(|| ());
+            assert!(*watchdog.0.borrow(), "the outer call goes on");
+        });
 
         let (_reader, pipe) = io::pipe().unwrap();
         let mut out = watchdog.writer(pipe);

@@ -16,6 +16,7 @@ use trellis_proto::status::{retryable, throttled};
 use crate::error::CliError;
 use crate::session::Session;
 use crate::verbs::cluster::left_out::bullets;
+use crate::verbs::cluster::location::LocationExt as _;
 use crate::verbs::cluster::restore_volumes::Archives;
 use crate::verbs::volume::progress::Progress;
 use crate::verbs::volume::send_archive;

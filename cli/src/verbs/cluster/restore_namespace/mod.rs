@@ -26,7 +26,7 @@ use trellis_proto::api::{NamespaceRestoreOptions, NamespaceRestorePlan, VerifyNa
 use self::client::{Client, Outcome};
 use self::report::Report;
 use super::left_out::bullets;
-use super::location::shell_quoted;
+use super::location::{LocationExt as _, shell_quoted};
 use super::restore_volumes::checks::{self, Placement};
 use super::restore_volumes::{self, Archives, Target};
 use super::{missing_images, prompt, restore_status};

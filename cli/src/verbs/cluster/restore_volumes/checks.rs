@@ -12,6 +12,7 @@ use crate::error::CliError;
 use crate::output::{self, escaped};
 use crate::session::Session;
 use crate::verbs::cluster::left_out::{self, bullets};
+use crate::verbs::cluster::location::LocationExt as _;
 use crate::verbs::volume::inspect;
 
 /// A dry run also works while the cluster is down, and must not wait long for it.

@@ -9,7 +9,9 @@ use jiff::Timestamp;
 use serde_json::json;
 use tempfile::TempDir;
 use tokio::sync::{mpsc, oneshot};
+use trellis_backup::destination::Destination;
 use trellis_backup::format::{Cost, Error};
+use trellis_backup::retention::{Kind, Names, Retention};
 use trellis_proto::api::backup_part::Part;
 use trellis_proto::api::backup_volume_end::State;
 use trellis_proto::api::{BackupEnd, BackupHead, BackupVolume, BackupVolumeEnd};
@@ -17,8 +19,7 @@ use trellis_restic::Repository;
 
 use super::PASSPHRASE;
 use super::site::S3_KEYS;
-use crate::backup::destination::{Destination, Input, Job};
-use crate::backup::retention::{Kind, Names, Retention};
+use crate::backup::job::{Input, Job};
 use crate::backup::watchdog::Watchdog;
 
 /// The file `kill` has the fields of [`Kill`]. The subshell makes sure that restic is still its parent.

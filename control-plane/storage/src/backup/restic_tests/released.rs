@@ -1,13 +1,13 @@
 //! The CLI's tests restore this fixture. See `tests/fixtures/README.md`.
 
 use jiff::{SignedDuration, Timestamp};
+use trellis_backup::retention::Names;
 use trellis_proto::api::backup_volume_end::State;
 use trellis_test_support::{files, restic};
 
 use super::PASSPHRASE;
 use super::checker::{Checker, View};
 use super::member::{Export, Member};
-use crate::backup::retention::Names;
 
 #[test]
 fn released_backups_expire_once_their_volume_is_backed_up_again() {

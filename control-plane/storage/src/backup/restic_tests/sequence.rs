@@ -19,6 +19,7 @@ use jiff::{SignedDuration, Timestamp};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, RngExt as _, SeedableRng as _};
+use trellis_backup::retention::{Kind, Names};
 use trellis_model::settings::KEEP_ALL_BACKUPS;
 use trellis_proto::api::backup_volume_end::State;
 
@@ -26,7 +27,6 @@ use super::PASSPHRASE;
 use super::checker::{Checker, View, restic_environment};
 use super::member::{Export, Kill, Member, Outcome};
 use super::site::{OVERSIZED_BYTES, Place, Site};
-use crate::backup::retention::{Kind, Names};
 
 const STEPS: usize = 14;
 const VOLUME_BYTES: usize = 20_000;

@@ -1,4 +1,4 @@
-//! The names of scheduled backups, and which of them to delete.
+//! The names of scheduled backups, and the plans of which to delete. Nothing here does I/O.
 
 use jiff::Timestamp;
 use jiff::civil::DateTime;
@@ -10,8 +10,10 @@ const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 const COMPLETE: &str = ".backup";
 const INCOMPLETE: &str = ".incomplete.backup";
 
+/// What a backup's name says about it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub enum Kind {
+    /// Has every volume that it should have.
     Complete,
     /// Lacks a volume that could not be read, or did not fit.
     Incomplete,
@@ -19,24 +21,28 @@ pub(super) enum Kind {
     Partial,
 }
 
+/// How many backups stay.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Retention {
+pub struct Retention {
+    /// The setting `backup-retention`.
     pub keep: usize,
     /// Backups up to this Unix time are neither counted nor deleted.
     pub exempt_until: Option<i64>,
 }
 
 impl Retention {
-    pub(crate) fn is_off(self) -> bool {
+    /// Whether all backups stay.
+    pub fn is_off(self) -> bool {
         self.keep == KEEP_ALL_BACKUPS
     }
 
-    pub(crate) fn exempts(self, started: Timestamp) -> bool {
+    /// Whether a backup of this time is neither counted nor deleted.
+    pub fn exempts(self, started: Timestamp) -> bool {
         self.exempt_until.is_some_and(|until| started.as_second() <= until)
     }
 
     /// The backups that may be deleted early to make room, oldest first. The last complete one is never among them.
-    pub(crate) fn expirable(self, mut listed: Vec<Stored>) -> Vec<Stored> {
+    pub fn expirable(self, mut listed: Vec<Stored>) -> Vec<Stored> {
         listed.sort_by_key(|backup| backup.started);
         if let Some(last_complete) = listed.iter().rposition(|backup| backup.kind == Kind::Complete) {
             listed.remove(last_complete);
@@ -48,9 +54,12 @@ impl Retention {
 
 /// One of this cluster's scheduled backups, as its destination has it now.
 #[derive(Debug, Clone)]
-pub(super) struct Stored {
+pub struct Stored {
+    /// Without its directory or prefix.
     pub name: String,
+    /// Its size, before any deduplication.
     pub bytes: u64,
+    /// The time in its name.
     pub started: Timestamp,
     /// In a repository, a backup can lose a volume and keep its name.
     pub kind: Kind,
@@ -58,23 +67,26 @@ pub(super) struct Stored {
 
 /// Recognizes one cluster's scheduled backups among other files or objects.
 #[derive(Debug, Clone)]
-pub(super) struct Names {
+pub struct Names {
+    /// How all their names begin.
     pub prefix: String,
 }
 
 impl Names {
     /// Clusters can have the same name, but not the same CA.
-    pub(crate) fn of_cluster(ca_pem: &str) -> Self {
+    pub fn of_cluster(ca_pem: &str) -> Self {
         let hash = Sha256::digest(ca_pem);
         let cluster: String = hash[..4].iter().map(|byte| format!("{byte:02x}")).collect();
         Self { prefix: format!("trellis-{cluster}-") }
     }
 
+    /// The name of the backup that starts at `time`.
     pub fn name(&self, time: Timestamp, kind: Kind) -> String {
         let suffix = if kind == Kind::Incomplete { INCOMPLETE } else { COMPLETE };
         format!("{}{}{suffix}", self.prefix, time.strftime(TIME_FORMAT))
     }
 
+    /// `None` if the name is not one of this cluster's.
     pub fn kind_of(&self, name: &str) -> Option<Kind> {
         self.parse(name).map(|(_, kind)| kind)
     }

@@ -2,16 +2,16 @@
 
 use std::fs::{self, DirBuilder};
 use std::io;
-use std::os::unix::fs::DirBuilderExt as _;
 use std::path::PathBuf;
 
 use trellis_s3::Listed;
 
-use super::retention::{Kind, Names};
+use crate::retention::{Kind, Names};
 
 /// It may hold other files.
 #[derive(Debug, Clone)]
-pub(super) struct Directory {
+pub struct Directory {
+    /// It need not exist yet.
     pub path: PathBuf,
     /// It is in the data directory, so it shares its disk with the log and the Pods.
     pub is_default: bool,
@@ -20,7 +20,10 @@ pub(super) struct Directory {
 impl Directory {
     /// Creates it, and removes what a crash has left of this cluster's backups.
     pub fn prepare(&self, names: &Names) -> io::Result<()> {
-        DirBuilder::new().recursive(true).mode(0o700).create(&self.path)?;
+        let mut builder = DirBuilder::new();
+        #[cfg(unix)]
+        std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
+        builder.recursive(true).create(&self.path)?;
         let mut partial = self.list()?.into_iter().filter(|file| names.kind_of(&file.name) == Some(Kind::Partial));
         partial.try_for_each(|file| self.remove(&file.name))
     }
@@ -39,6 +42,7 @@ impl Directory {
         Ok(files)
     }
 
+    /// Deletes one file.
     pub fn remove(&self, name: &str) -> io::Result<()> {
         fs::remove_file(self.path.join(name))
     }
@@ -47,9 +51,8 @@ impl Directory {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use trellis_backup::format::Partial;
-
     use super::*;
+    use crate::format::Partial;
 
     #[test]
     fn only_this_clusters_partial_files_are_removed() {
