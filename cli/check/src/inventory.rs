@@ -16,7 +16,7 @@ use trellis_model::{Resource, Typed};
 use crate::input::Document;
 use crate::object::Object;
 use crate::providers::Providers;
-use crate::{rules, volumes};
+use crate::{rules, volume_index};
 
 /// The kinds that [`Cluster::objects`] should have.
 pub const CLUSTER_KINDS: [Resource; 10] = [
@@ -90,7 +90,7 @@ pub(crate) struct Inventory<'a> {
     pod_ranges: Vec<Ipv4Network>,
     pub settings: Settings,
     pub providers: Providers,
-    pub volumes: OnceLock<volumes::Index>,
+    pub volumes: OnceLock<volume_index::Index>,
     unread: &'a [Resource],
     lacks_settings: bool,
 }

@@ -20,7 +20,7 @@ mod rules;
 #[cfg(test)]
 mod tests;
 mod text;
-mod values;
+mod volume_index;
 mod volumes;
 
 use std::collections::BTreeSet;
@@ -33,10 +33,10 @@ pub use input::deployable::{Deployable, Undeployable};
 pub use input::{Inputs, Sources};
 use inventory::Inventory;
 pub use inventory::{CLUSTER_KINDS, Cluster, Target};
+use needs::values::Scan;
 use object::Object;
 use report::{Checked, Reason, Skipped};
 pub use report::{Report, Verdict};
-use values::Scan;
 
 /// Judges everything that was read. `namespace` is for objects that name none.
 ///

@@ -1,33 +1,27 @@
 //! What an object needs from the cluster: devices, classes, labeled nodes, addresses and definitions.
 
+mod chart;
+pub(crate) mod values;
+
 use std::collections::BTreeMap;
 
 use trellis_model::devices::is_extended_resource;
-use trellis_model::k8s_openapi::api::core::v1::{Node, NodeSelectorTerm, PodSpec};
+use trellis_model::k8s_openapi::api::core::v1::{Node, PodSpec};
 use trellis_model::k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use trellis_model::k8s_openapi::api::node::v1::RuntimeClass;
 use trellis_model::k8s_openapi::api::scheduling::v1::PriorityClass;
-use trellis_model::node_labels::CONTROL_PLANE;
 use trellis_model::pod_security::is_safe_sysctl;
 use trellis_model::resources::{node_allocatable, pod_limits};
 use trellis_model::settings::ALLOW_UNSAFE_SYSCTLS;
 use trellis_model::warnings::rules::{self as shared, Finding, Impact, Rule};
 use trellis_model::{AnyObject, Resource, SYSTEM_PRIORITY_CLASSES, node_affinity};
 
+use self::values::Scan;
 use crate::inventory::Inventory;
 use crate::object::Object;
-use crate::values::Scan;
+use crate::placement::{AUTOMATIC_LABELS, custom_label};
 use crate::{addresses, placement, refusals, rules, volumes};
 
-/// The labels that the agents set.
-pub(crate) const AUTOMATIC_LABELS: [&str; 6] = [
-    "kubernetes.io/hostname",
-    "kubernetes.io/os",
-    "kubernetes.io/arch",
-    "beta.kubernetes.io/os",
-    "beta.kubernetes.io/arch",
-    CONTROL_PLANE,
-];
 /// Annotations of a Pod that only a CNI plugin reads, with that plugin.
 pub(crate) const CNI_ANNOTATIONS: [(&str, &str); 3] = [
     (trellis_model::cni::NETWORKS_ANNOTATION, "Multus"),
@@ -140,13 +134,6 @@ fn node_labels(spec: &PodSpec, path: &str, knows_nodes: bool) -> Option<Finding>
         None => return None,
     };
     Some(rules::NODE_LABEL.at(format!("{path}.{field}"), why))
-}
-
-/// A label that the term needs and no agent sets.
-pub(crate) fn custom_label(term: &NodeSelectorTerm) -> Option<&String> {
-    let needed =
-        term.match_expressions.iter().flatten().filter(|one| !matches!(&*one.operator, "NotIn" | "DoesNotExist"));
-    needed.map(|one| &one.key).find(|key| !AUTOMATIC_LABELS.contains(&key.as_str()))
 }
 
 /// Narrows `candidates` to the nodes that offer the device, since all of a Pod's devices must be on one node.

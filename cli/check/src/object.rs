@@ -5,12 +5,14 @@ use std::fmt;
 
 use serde_json::{Value, json};
 use trellis_model::canonical::canonicalize;
+use trellis_model::message::shorten;
 use trellis_model::resource::is_custom_group;
 use trellis_model::warnings::rules::{Finding, Impact};
 use trellis_model::{AnyObject, Resource, warnings};
 
 use crate::charts::Chart;
 use crate::input::{Document, Gap};
+use crate::report::Checked;
 use crate::{placeholders, rules};
 
 /// The store's limit for an object as JSON.
@@ -249,5 +251,17 @@ fn too_large(bytes: usize) -> Option<Finding> {
 impl fmt::Display for Object {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&crate::report::title(&self.kind, &self.namespace, &self.name))
+    }
+}
+
+impl Checked {
+    pub(crate) fn of_object(object: &Object, workload: bool, findings: Vec<Finding>) -> Self {
+        Self {
+            api_version: shorten(&object.api_version),
+            kind: shorten(&object.kind),
+            namespace: shorten(&object.namespace),
+            workload,
+            ..Self::of_chart(&object.origin, &object.name, findings)
+        }
     }
 }

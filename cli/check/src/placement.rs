@@ -1,12 +1,22 @@
 //! Constraints besides node affinity that keep a Pod from getting a node.
 
-use trellis_model::k8s_openapi::api::core::v1::{Node, NodeSelector, PodSpec};
+use trellis_model::k8s_openapi::api::core::v1::{Node, NodeSelector, NodeSelectorTerm, PodSpec};
+use trellis_model::node_labels::CONTROL_PLANE;
 use trellis_model::warnings::rules::{self as shared, Finding};
 use trellis_model::{Resource, host_data, node_affinity};
 
 use crate::inventory::Inventory;
-use crate::needs::{AUTOMATIC_LABELS, custom_label};
 use crate::rules;
+
+/// The labels that the agents set.
+pub(crate) const AUTOMATIC_LABELS: [&str; 6] = [
+    "kubernetes.io/hostname",
+    "kubernetes.io/os",
+    "kubernetes.io/arch",
+    "beta.kubernetes.io/os",
+    "beta.kubernetes.io/arch",
+    CONTROL_PLANE,
+];
 
 const SCHEDULERS: [&str; 2] = ["default-scheduler", "trellis-scheduler"];
 const OS_LABELS: [&str; 2] = ["kubernetes.io/os", "beta.kubernetes.io/os"];
@@ -85,4 +95,11 @@ pub(crate) fn of_volume(selector: &NodeSelector, inventory: &Inventory<'_>) -> O
         node_affinity::selector_matches(selector, name, &node.metadata.labels.clone().unwrap_or_default())
     };
     (!nodes.iter().any(matches)).then(|| rules::NODE_NAME.at(field, "no node of the cluster matches"))
+}
+
+/// A label that the term needs and no agent sets.
+pub(crate) fn custom_label(term: &NodeSelectorTerm) -> Option<&String> {
+    let needed =
+        term.match_expressions.iter().flatten().filter(|one| !matches!(&*one.operator, "NotIn" | "DoesNotExist"));
+    needed.map(|one| &one.key).find(|key| !AUTOMATIC_LABELS.contains(&key.as_str()))
 }

@@ -4,8 +4,6 @@ use serde::Serialize;
 use trellis_model::message::shorten;
 use trellis_model::warnings::rules::{Finding, Impact};
 
-use crate::object::Object;
-
 /// For one object. Each line of the report repeats its name.
 const MAX_FINDINGS: usize = 200;
 
@@ -56,16 +54,6 @@ pub(crate) struct Checked {
 }
 
 impl Checked {
-    pub(crate) fn of_object(object: &Object, workload: bool, findings: Vec<Finding>) -> Self {
-        Self {
-            api_version: shorten(&object.api_version),
-            kind: shorten(&object.kind),
-            namespace: shorten(&object.namespace),
-            workload,
-            ..Self::of_chart(&object.origin, &object.name, findings)
-        }
-    }
-
     pub(crate) fn of_chart(origin: &str, name: &str, findings: Vec<Finding>) -> Self {
         let reported = |Finding { rule, field, message, .. }| Reported {
             verdict: Verdict::of(rule.impact),

@@ -12,26 +12,12 @@ use trellis_model::{AnyObject, storage};
 
 use crate::inventory::Inventory;
 use crate::object::Object;
+use crate::volume_index::{Index, StaticVolumes};
 use crate::{placement, rules};
 
 const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 /// The findings of one claim, volume or class that are repeated for each of its users.
 const MAX_INHERITED: usize = 8;
-
-/// What every claim would otherwise search all volumes and classes for.
-pub(crate) struct Index {
-    default_class: Option<String>,
-    by_class: BTreeMap<String, StaticVolumes>,
-}
-
-#[derive(Default)]
-struct StaticVolumes {
-    /// A claim may get any volume of its class, so the most demanding one counts.
-    needs: Vec<Finding>,
-    labels: Vec<Option<BTreeMap<String, String>>>,
-    /// Positions in `labels`.
-    by_label: BTreeMap<(String, String), Vec<usize>>,
-}
 
 impl Index {
     fn of<'a>(inventory: &'a Inventory<'_>) -> &'a Self {

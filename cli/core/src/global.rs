@@ -15,3 +15,12 @@ pub struct Global {
     #[arg(short, long, global = true, value_name = "NAME")]
     pub namespace: Option<String>,
 }
+
+/// Where the units look for their configuration.
+pub const CONFIG_DIR: &str = "/etc/trellis";
+
+/// The node configuration of commands that have no `--config-dir`.
+#[must_use]
+pub fn config_dir() -> PathBuf {
+    std::env::var_os("TRELLIS_CONFIG_DIR").map_or_else(|| CONFIG_DIR.into(), PathBuf::from)
+}

@@ -105,7 +105,7 @@ impl Session {
             let (conn, endpoints) =
                 (crate::login::connect(&path, name, context)?, ContextEndpoints::new(&path, name, context));
             #[cfg(target_os = "linux")]
-            endpoints.add_those_of_node(&conn, &crate::machine::services::config_dir());
+            endpoints.add_those_of_node(&conn, &crate::global::config_dir());
             Ok((conn, context.namespace.clone(), expiring, endpoints))
         });
         let (conn, namespace, expiring, endpoints) = match opened {

@@ -2,7 +2,7 @@
 //!
 //! The functions in `judge/` are pure: they read typed facts through a `Context` and return findings. A fact that is
 //! not known yet reads as absent, and the question is recorded. `gather/` answers the open questions with the user's
-//! own connection and judges again, until none is left. Only that last judgement counts.
+//! own connection, and `rounds` judges again, until none is left. Only that last judgement counts.
 #![forbid(unsafe_code)]
 
 mod code;
@@ -15,6 +15,7 @@ mod judge;
 pub mod key_pair;
 pub mod net;
 mod report;
+mod rounds;
 mod summary;
 mod survey;
 #[cfg(test)]
@@ -66,7 +67,7 @@ pub async fn examine_url(conn: &Connection, namespace: &str, url: &Url) -> Resul
 
 async fn examine_subject(conn: &Connection, subject: Subject<'_>) -> Result<Report, Error> {
     let mut facts = Facts::new(Extent::Object, Timestamp::now());
-    let Some(report) = gather::judge_all(conn, &mut facts, &[subject]).await?.pop() else {
+    let Some(report) = rounds::judge_all(conn, &mut facts, &[subject]).await?.pop() else {
         return Err(Status::deadline_exceeded("timed out while gathering evidence").into());
     };
     report

@@ -11,11 +11,11 @@ use trellis_proto::client::Connection;
 
 use crate::facts::{Extent, Facts, Question};
 use crate::gather::gateway_api::{ListKind, Versions};
-use crate::gather::judge_all;
 use crate::gather::objects::{Get, List, Listed};
 use crate::health::Health;
 use crate::judge::{Subject, pod_info, workload};
 use crate::object::{Named, items};
+use crate::rounds::judge_all;
 use crate::summary::Survey;
 use crate::{Error, gateway_api};
 

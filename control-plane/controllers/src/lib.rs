@@ -8,5 +8,6 @@ pub mod scheduler;
 #[cfg(test)]
 mod simulation;
 pub mod storage;
+mod subject;
 
 pub use trellis_reconcile as reconcile;

@@ -11,8 +11,10 @@ use trellis_proto::pki::Key;
 use trellis_proto::tls::Credentials;
 use trellis_store::raft::Consensus;
 
-use crate::membership::ADDING_AT_ONCE;
-use crate::membership::token::ScanPace;
+use crate::token::ScanPace;
+
+/// Members being added at once; a cluster has five at most.
+pub(crate) const ADDING_AT_ONCE: usize = 8;
 
 /// Operations on the cluster's machines, certificates and keys; cheap to clone.
 #[derive(Clone)]

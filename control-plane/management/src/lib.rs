@@ -10,6 +10,7 @@ pub mod aggregation;
 mod cluster;
 pub mod flows;
 pub mod images;
+pub mod locator;
 pub mod membership;
 pub mod outbound;
 pub mod pki;
@@ -17,6 +18,8 @@ pub mod refusals;
 pub mod revocations;
 pub mod rotation;
 pub mod samples;
+pub mod token;
 pub mod upgrade;
+pub mod webhooks;
 
 pub use cluster::ClusterOps;

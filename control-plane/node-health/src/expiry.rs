@@ -4,7 +4,13 @@ use std::time::{Duration, Instant};
 
 use trellis_proto::patience::stretched;
 
-use super::leases::lease_ttl;
+/// How long a lease lasts in a small cluster. With gossip's verdict beside it a dead node is known within 2 s.
+pub const LEASE_TTL: Duration = Duration::from_millis(1_200);
+
+/// [`LEASE_TTL`], as patience has it: agents stretch their beat alike.
+pub fn lease_ttl() -> Duration {
+    stretched(LEASE_TTL)
+}
 
 /// How often the leader shows that it is listening.
 pub(crate) const TICK: Duration = Duration::from_millis(100);

@@ -33,11 +33,6 @@ use super::pause::{Absence, Census, KUBERNETES_GRACE_PERIOD, MassFailure, Pause}
 /// (0.5 + 0.5 s); only a silence longer than that makes a node NotReady that gossip sees alive.
 pub(crate) const SILENT_HOLD: Duration = Duration::from_millis(800);
 
-/// When the network between halves of a cluster heals, agents are heard again one after another:
-/// each first notices its dead connection (1 s), then tries the members in turn (1 s each). Until
-/// all had the time for it, the last of them must not be taken for the only ones lost.
-pub(crate) const RETURN_HOLD: Duration = Duration::from_secs(5);
-
 /// A silent node that gossip does not know is held for dead after this: as long as one that it sees alive may be silent
 /// before its Pods are evicted.
 pub(crate) const ABSENT_HOLD: Duration = Duration::from_secs(40);

@@ -3,6 +3,7 @@ use proptest::prelude::*;
 
 use super::super::leases::{LEASE_TTL, OVERDUE_AFTER};
 use super::*;
+use crate::pause::RETURN_HOLD;
 
 fn ms(n: u64) -> Duration {
     Duration::from_millis(n)

@@ -14,20 +14,15 @@ use std::time::{Duration, Instant};
 
 use trellis_proto::patience::stretched;
 
+pub use super::expiry::{LEASE_TTL, lease_ttl};
 use super::expiry::{Listening, TICK, Ttl, join_delay};
 use super::reach::{Reach, Reports};
 
 /// How often agents renew. Three fit into a lease, so that two may be lost.
 pub const RENEW_EVERY: Duration = Duration::from_millis(400);
-/// How long a lease lasts in a small cluster. With gossip's verdict beside it a dead node is known within 2 s.
-pub const LEASE_TTL: Duration = Duration::from_millis(1_200);
 /// A lease this old has missed a renewal. Nodes that died together are at most one renewal
 /// apart, so when the first one's lease ends the others' are at least this old.
 pub(crate) const OVERDUE_AFTER: Duration = Duration::from_millis(800);
-/// [`LEASE_TTL`], as patience has it: agents stretch their beat alike.
-pub fn lease_ttl() -> Duration {
-    stretched(LEASE_TTL)
-}
 
 /// [`OVERDUE_AFTER`], as patience has it.
 pub(crate) fn overdue_after() -> Duration {

@@ -7,8 +7,10 @@ use std::time::{Duration, Instant};
 
 use trellis_proto::patience::stretched;
 
-use crate::health::RETURN_HOLD;
-
+/// When the network between halves of a cluster heals, agents are heard again one after another:
+/// each first notices its dead connection (1 s), then tries the members in turn (1 s each). Until
+/// all had the time for it, the last of them must not be taken for the only ones lost.
+pub(crate) const RETURN_HOLD: Duration = Duration::from_secs(5);
 /// The default of kube-controller-manager's `--node-monitor-grace-period`.
 pub(crate) const KUBERNETES_GRACE_PERIOD: Duration = Duration::from_secs(50);
 

@@ -6,9 +6,10 @@ use std::time::Instant;
 
 use rand::{RngExt as _, rngs::StdRng};
 
-use super::queue::{Class, Queue};
+use super::queue::Queue;
 use super::read_budget::ReadBudget;
 use super::recorder::Recorder;
+use super::request::{Priority, Request};
 use super::{Cache, Change, EventRecord, Now, ObjectKey, Plan, Watch, Written};
 
 /// A level-triggered control loop without I/O.
@@ -70,36 +71,6 @@ pub trait Controller: Any + Send {
     /// it needs another call at the latest.
     fn poll(&mut self, _cx: &mut Context<'_>) -> Option<Instant> {
         None
-    }
-}
-
-/// All queued keys of one priority are reconciled before any of the next.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Priority {
-    /// Node health and eviction.
-    Critical,
-    /// Controllers that create Pods or route traffic to them.
-    High,
-    /// The default.
-    Normal,
-    /// Cascading deletion.
-    Low,
-    /// Periodic cleanup.
-    Background,
-}
-
-/// A key in the queue that all controllers share.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(super) struct Request {
-    pub priority: Priority,
-    /// Index in the engine's list.
-    pub controller: usize,
-    pub key: ObjectKey,
-}
-
-impl Class for Request {
-    fn class(&self) -> u8 {
-        self.priority as u8
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use super::controller::Request;
+use super::request::Request;
 
 const INTERVAL: Duration = Duration::from_millis(250);
 

@@ -11,12 +11,13 @@ use trellis_model::Resource;
 use trellis_store::{Event, FIRST_FEATURE_LEVEL, MAX_TRANSACTION_OPS};
 
 use super::cache::{CacheError, MetadataCache};
-use super::controller::{Request, Shared};
+use super::controller::Shared;
 use super::count_pacer::CountPacer;
 use super::pause::Paused;
 use super::queue::Queue;
 use super::read_budget::{ReadBudget, is_node_loss, may_change_spec, write_surcharge};
 use super::recorder::Recorder;
+use super::request::Request;
 use super::watch::Route;
 use super::{
     Cache, Change, Context, Controller, EventRecord, Now, ObjectKey, Plan, Priority, TRANSACTION_BYTES, Watch, Write,

@@ -17,7 +17,6 @@
 //! that Events are recorded, and, in [`builtin`], that Pods run on Nodes.
 #![forbid(unsafe_code)]
 
-pub mod builtin;
 pub mod cache;
 pub mod controller;
 mod count_pacer;
@@ -33,16 +32,17 @@ pub mod queue;
 pub mod queue_metrics;
 mod read_budget;
 pub mod recorder;
-mod review;
+mod request;
 pub mod watch;
 pub mod writer;
 
 pub use cache::summary::Phase;
-pub use cache::{Cache, Change, CrdSummary, Index, PodSummary, bound_since};
-pub use controller::{Context, Controller, Priority};
+pub use cache::{Cache, Change, CrdSummary, Index, PodSummary, bound_since, builtin};
+pub use controller::{Context, Controller};
 pub use engine::{Engine, Transaction};
 pub use input::{InputSource, Polled};
 pub use object::{Cached, Item, Now, ObjectKey, controller_of, controller_ref};
 pub use plan::{EventRecord, MetaEdit, Plan, TRANSACTION_BYTES, Write};
+pub use request::Priority;
 pub use watch::Watch;
 pub use writer::{AdmittedWriter, Author, ClusterWriter, WriteError, Written};

@@ -10,8 +10,6 @@ pub use trellis_apiserver::queries::controller_of;
 use trellis_model::{Resource, Typed};
 use trellis_store::Key;
 
-use super::Write;
-
 /// Identity of one object of a served kind. Cheap to clone.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ObjectKey {
@@ -118,18 +116,6 @@ impl<T: Cached> Item<T> {
     /// The value of a label.
     pub fn label(&self, name: &str) -> Option<&str> {
         self.object.object_meta().labels.as_ref()?.get(name).map(String::as_str)
-    }
-    /// The write that replaces this version with `object`, status included.
-    pub fn update(&self, object: T::Object) -> Write {
-        Write::Update { object: object.into(), revision: self.revision }
-    }
-    /// The write that fails its transaction if this version is no longer current.
-    pub fn check(&self) -> Write {
-        Write::Check { key: self.key(), revision: self.revision }
-    }
-    /// The write that deletes this version, honouring finalizers. It gives a Pod no grace period.
-    pub fn delete(&self) -> Write {
-        Write::Terminate { key: self.key(), revision: self.revision, foreground: false }
     }
 }
 

@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::Namespace;
 use trellis_model::Resource;
 use trellis_model::backup::paused_by;
 
-use super::controller::Request;
+use super::request::Request;
 use super::{Cache, Change, Plan, Write};
 
 /// The keys that wait, by the Namespace that they wait for.

@@ -9,8 +9,10 @@ use trellis_apiserver::admission::copy_topology_labels;
 use trellis_model::{AnyObject, Resource, conditions};
 use trellis_store::{MAX_OBJECT_BYTES, MAX_TRANSACTION_BYTES};
 
-use super::{Item, ObjectKey};
-use crate::recorder::MAX_MESSAGE_BYTES;
+use super::{Cached, Item, ObjectKey};
+
+/// Of an Event's message, as in Kubernetes.
+pub(super) const MAX_MESSAGE_BYTES: usize = 1_024;
 
 /// One write of a transaction.
 #[derive(Debug, Clone, PartialEq)]
@@ -303,6 +305,21 @@ fn are_replicas(a: &mut Write, b: &mut Write) -> bool {
     let equal = a == b;
     (a.meta_mut().name, b.meta_mut().name) = names;
     equal
+}
+
+impl<T: Cached> Item<T> {
+    /// The write that replaces this version with `object`, status included.
+    pub fn update(&self, object: T::Object) -> Write {
+        Write::Update { object: object.into(), revision: self.revision }
+    }
+    /// The write that fails its transaction if this version is no longer current.
+    pub fn check(&self) -> Write {
+        Write::Check { key: self.key(), revision: self.revision }
+    }
+    /// The write that deletes this version, honouring finalizers. It gives a Pod no grace period.
+    pub fn delete(&self) -> Write {
+        Write::Terminate { key: self.key(), revision: self.revision, foreground: false }
+    }
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::Node;
 
-use super::controller::Request;
+use super::request::Request;
 use super::{Change, Plan, PodSummary};
 
 /// 100,000 objects a second.

@@ -8,12 +8,11 @@ use k8s_openapi::api::core::v1::Event;
 use trellis_model::names::event_name;
 use trellis_model::{AnyObject, Resource};
 
+use crate::plan::MAX_MESSAGE_BYTES;
 use crate::{EventRecord, Now, ObjectKey, Write};
 
 /// Events that wait to be written; more are dropped and counted.
 const MAX_PENDING: usize = 4_096;
-/// As Kubernetes bounds it.
-pub(super) const MAX_MESSAGE_BYTES: usize = 1_024;
 /// Distinct Events remembered for counting.
 const MAX_REMEMBERED: usize = 2_048;
 /// Events in one transaction: a few hundred bytes each.

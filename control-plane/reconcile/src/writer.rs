@@ -1,5 +1,7 @@
 //! From planned writes to one fenced transaction: admission, encoding, proposal.
 
+mod review;
+
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
@@ -11,7 +13,7 @@ use trellis_model::{AnyObject, Subresource};
 use trellis_store::{Command, LimitExceeded, Op, OpError, Outcome, SysWhen, Versioned, When};
 
 use crate::plan::mark_scheduled;
-use crate::{MetaEdit, ObjectKey, Write, review};
+use crate::{MetaEdit, ObjectKey, Write};
 
 /// What became of a transaction.
 #[derive(Debug)]

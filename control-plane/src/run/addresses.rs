@@ -15,7 +15,7 @@ use trellis_apiserver::cluster_config::MemberRecord;
 use trellis_apiserver::cluster_config::to_json;
 use trellis_apiserver::names;
 use trellis_apiserver::ops::{ApiError, Ops, now_millis};
-use trellis_management::membership::locate;
+use trellis_management::locator::locate;
 use trellis_proto::netd::{WatchRequest, membership_client::MembershipClient};
 use trellis_proto::node_config::NodeConfig;
 use trellis_proto::patience::stretched;

@@ -19,8 +19,7 @@ use trellis_proto::server::{Listen, PeerInfo, listen};
 use trellis_proto::tls::{ClientAuth, server_config};
 use trellis_store::raft::{Consensus, PeerServices};
 use trellis_transport::grpc::cluster::locator::LocatorService;
-use trellis_transport::grpc::cluster::refuse_replaced;
-use trellis_transport::limits::{caller, forbidden};
+use trellis_transport::limits::{caller, forbidden, refuse_replaced};
 
 use super::RunError;
 use super::servers::{KEEPALIVE_TIMEOUT, listen_error, server};

@@ -21,8 +21,9 @@ use trellis_apiserver::audit::Auditor;
 use trellis_apiserver::ops::Ops;
 use trellis_base::agents::Agents;
 use trellis_management::aggregation::Aggregator;
-use trellis_management::outbound::{Dialer, connect_webhooks};
+use trellis_management::outbound::Dialer;
 use trellis_management::pki::{close_on_revocation, signer, token_secrets};
+use trellis_management::webhooks::connect_webhooks;
 use trellis_proto::api::access_server::AccessServer;
 use trellis_proto::api::backup_copies_server::BackupCopiesServer;
 use trellis_proto::api::backups_server::BackupsServer;
@@ -67,9 +68,9 @@ use trellis_proto::tls::{ClientAuth, Credentials, server_config};
 use trellis_storage::volumes::{VolumeOps, cloner, mover};
 use trellis_store::raft::Consensus;
 use trellis_transport::grpc::access::AccessService;
+use trellis_transport::grpc::cluster::ClusterService;
 use trellis_transport::grpc::cluster::backups::ScheduledBackupsService;
 use trellis_transport::grpc::cluster::upgrades::UpgradesService;
-use trellis_transport::grpc::cluster::{ClusterService, refuse_replaced};
 use trellis_transport::grpc::discovery::DiscoveryService;
 use trellis_transport::grpc::error_details::{self, ErrorFormat};
 use trellis_transport::grpc::evictions::EvictionsService;
@@ -80,14 +81,14 @@ use trellis_transport::grpc::managed_writes::ManagedWritesService;
 use trellis_transport::grpc::metrics::MetricsService;
 use trellis_transport::grpc::network::NetworkService;
 use trellis_transport::grpc::nodes::NodesService;
-use trellis_transport::grpc::oversize::{MAX_CLUSTER_REQUEST_BYTES, MAX_REQUEST_BYTES, name_the_limit};
+use trellis_transport::grpc::oversize::{MAX_CLUSTER_REQUEST_BYTES, name_the_limit};
 use trellis_transport::grpc::pods::PodsService;
 use trellis_transport::grpc::request_limiter;
 use trellis_transport::grpc::resources::ResourcesService;
 use trellis_transport::grpc::settings::SettingsService;
 use trellis_transport::grpc::support::SupportService;
 use trellis_transport::grpc::volumes::VolumesService;
-use trellis_transport::limits::{Limits, require_identity};
+use trellis_transport::limits::{Limits, MAX_REQUEST_BYTES, refuse_replaced, require_identity};
 use trellis_transport::observer::Observer;
 use trellis_transport::rest;
 
@@ -264,7 +265,7 @@ pub(super) async fn serve_api(
     tasks.spawn(async { probing.await.unwrap_or_default() });
     let rest = rest::router(rest::State {
         aggregator,
-        observer: observer.clone(),
+        collect_requests: observer.collector(),
         ops: ops.clone(),
         limits: limits.clone(),
         agents: Agents::new(ops.clone(), settings.credentials.clone()),

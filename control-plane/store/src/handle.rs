@@ -12,10 +12,7 @@ use super::history::HistoryLimits;
 use super::page::{self, ListQuery, Page, RevisionError};
 use super::requests::{Requests, Revisions};
 use super::state::State;
-use super::{
-    Command, CommandDecodeError, Compacted, FEATURE_LEVEL, GroupKind, Key, Op, Outcome, SysValue, Topic, Versioned,
-    WatchFilter, Watcher,
-};
+use super::{Command, CommandDecodeError, FEATURE_LEVEL, GroupKind, Key, Op, Outcome, SysValue, Versioned};
 
 /// The store of one member; cheap to clone.
 #[derive(Debug, Clone)]
@@ -282,17 +279,6 @@ impl Store {
     /// Newest time of any applied command, Unix milliseconds.
     pub fn logged_millis(&self) -> u64 {
         self.read(State::logged_millis)
-    }
-
-    /// Changes after `from_revision` that match the filter.
-    pub fn watch(&self, filter: WatchFilter, from_revision: u64) -> Result<Watcher, Compacted> {
-        let topics = filter.topics();
-        Watcher::start(self.clone(), filter, topics, from_revision)
-    }
-
-    /// Changes after `from_revision` in any of the topics, in one order.
-    pub fn watch_topics(&self, topics: Vec<Topic>, from_revision: u64) -> Result<Watcher, Compacted> {
-        Watcher::start(self.clone(), WatchFilter::default(), topics, from_revision)
     }
 
     /// The revisions that a request id was answered with, while it is remembered here.

@@ -190,3 +190,15 @@ impl History {
         self.events.get(usize::try_from(offset).ok()?)
     }
 }
+
+/// The history no longer reaches back to where a watcher wants to go on: list again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "changes after revision {requested} are compacted: the oldest kept are after {oldest}; list again and watch from there"
+)]
+pub struct Compacted {
+    /// Where the watcher wanted to go on.
+    pub requested: u64,
+    /// The oldest revision that works.
+    pub oldest: u64,
+}

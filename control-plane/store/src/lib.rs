@@ -49,14 +49,14 @@ pub use format::{
 };
 pub use group_kind::GroupKind;
 pub use handle::{ApplyError, Store, StoreStats};
-pub use history::{Event, HistoryLimits};
+pub use history::{Compacted, Event, HistoryLimits};
 pub use index::INDEXED_FIELDS;
 pub use page::{Page, RevisionError};
 pub use requests::Revisions;
 pub use state::{FEATURE_LEVEL, FIRST_FEATURE_LEVEL, State};
 pub use system::SysValue;
 pub use topic::{Scope, Topic};
-pub use watch::{Compacted, WatchBatch, WatchFilter, Watcher};
+pub use watch::{WatchBatch, WatchFilter, Watcher};
 
 /// The stack size of threads that decode objects; only the pages in use take memory. A CRD's schema is recursive,
 /// and at the deepest nesting that the JSON parser accepts it overflows the default of 2 MiB.

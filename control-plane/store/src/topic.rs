@@ -1,13 +1,8 @@
 //! Topics: the sets of objects by which watches and lists are indexed.
 
-use std::ops::Bound;
-use std::sync::Arc;
-
-use super::{Compacted, GroupKind, Key, Store, Versioned};
+use super::{GroupKind, Key, Versioned};
 
 pub(super) const NODE_FIELD: &str = "spec.nodeName";
-/// Objects examined in one hold of the store's lock.
-const CHUNK: usize = 1_000;
 
 /// Some of the objects of one kind.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -64,7 +59,7 @@ impl Topic {
     }
 
     /// Whether a key is in the contiguous range that holds the topic.
-    fn spans(&self, key: &Key) -> bool {
+    pub(super) fn spans(&self, key: &Key) -> bool {
         key.kind == self.kind.kind
             && self.namespace.as_ref().is_none_or(|namespace| key.namespace == *namespace)
             && self.only_name().is_none_or(|name| key.name == name)
@@ -73,41 +68,5 @@ impl Topic {
     pub(super) fn first_key(&self) -> Key {
         let namespace = self.namespace.as_deref().unwrap_or_default();
         Key::new("", self.kind.kind.as_str(), namespace, self.only_name().unwrap_or_default())
-    }
-}
-
-impl Store {
-    /// The objects of a topic as of `revision`, in key order. The lock is held for one chunk at a time; what changes
-    /// in between is taken from the history.
-    pub fn objects_at(&self, topic: &Topic, revision: u64) -> Result<Vec<Arc<Versioned>>, Compacted> {
-        let mut changes = self.watch_topics(vec![topic.clone()], revision)?;
-        let belongs = |object: &Arc<Versioned>| object.revision <= revision && topic.contains(object);
-        let mut objects = Vec::new();
-        let mut from = Bound::Included(topic.first_key());
-        loop {
-            let chunk = self.candidates(topic, from.as_ref());
-            let last = chunk.get(CHUNK - 1).map(|object| object.key.clone());
-            objects.extend(chunk.into_iter().filter(belongs));
-            let Some(last) = last else { break };
-            from = Bound::Excluded(last);
-        }
-        let (unchanged, scanned_at) = (objects.len(), self.revision());
-        while changes.cursor() < scanned_at.min(self.revision()) {
-            let replaced = changes.poll()?.events.into_iter().filter_map(|event| event.old);
-            objects.extend(replaced.filter(belongs));
-        }
-        if objects.len() > unchanged {
-            objects.sort_by(|a, b| a.key.cmp(&b.key));
-            objects.dedup_by_key(|object| object.revision);
-        }
-        Ok(objects)
-    }
-
-    /// The next chunk of current objects that may belong to the topic.
-    pub(super) fn candidates(&self, topic: &Topic, from: Bound<&Key>) -> Vec<Arc<Versioned>> {
-        self.read(|state| {
-            let candidates = state.objects().candidates(topic, from);
-            candidates.take_while(|object| topic.spans(&object.key)).take(CHUNK).cloned().collect()
-        })
     }
 }

@@ -1,6 +1,7 @@
 //! Watches: cursors in the shared history. Nothing is queued for a watcher. It is woken when one of its topics
 //! changes, and reads on from its cursor through their change logs.
 
+use std::ops::Bound;
 use std::sync::Arc;
 
 use futures::future::select_all;
@@ -9,8 +10,10 @@ use super::change_log::ChangeLog;
 use super::history::Event;
 use super::state::State;
 use super::topic::{NODE_FIELD, Scope, Topic};
-use super::{GroupKind, Store, Versioned};
+use super::{Compacted, GroupKind, Key, Store, Versioned};
 
+/// Objects examined in one hold of the store's lock.
+const CHUNK: usize = 1_000;
 /// Most events in one batch, except that a transaction is never cut in two.
 const BATCH_EVENTS: usize = 512;
 
@@ -58,18 +61,6 @@ impl WatchFilter {
             |kind: &GroupKind| Topic { kind: kind.clone(), namespace: self.namespace.clone(), scope: scope.clone() };
         self.kinds.iter().map(topic).collect()
     }
-}
-
-/// The history no longer reaches back to where a watcher wants to go on: list again.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "changes after revision {requested} are compacted: the oldest kept are after {oldest}; list again and watch from there"
-)]
-pub struct Compacted {
-    /// Where the watcher wanted to go on.
-    pub requested: u64,
-    /// The oldest revision that works.
-    pub oldest: u64,
 }
 
 /// What happened since the batch before.
@@ -187,5 +178,52 @@ impl Watcher {
     fn matches(&self, version: &Versioned) -> bool {
         let in_topic = self.topics.is_empty() || self.topics.iter().any(|topic| topic.contains(version));
         in_topic && self.filter.matches(version)
+    }
+}
+
+impl Store {
+    /// Changes after `from_revision` that match the filter.
+    pub fn watch(&self, filter: WatchFilter, from_revision: u64) -> Result<Watcher, Compacted> {
+        let topics = filter.topics();
+        Watcher::start(self.clone(), filter, topics, from_revision)
+    }
+
+    /// Changes after `from_revision` in any of the topics, in one order.
+    pub fn watch_topics(&self, topics: Vec<Topic>, from_revision: u64) -> Result<Watcher, Compacted> {
+        Watcher::start(self.clone(), WatchFilter::default(), topics, from_revision)
+    }
+
+    /// The objects of a topic as of `revision`, in key order. The lock is held for one chunk at a time; what changes
+    /// in between is taken from the history.
+    pub fn objects_at(&self, topic: &Topic, revision: u64) -> Result<Vec<Arc<Versioned>>, Compacted> {
+        let mut changes = self.watch_topics(vec![topic.clone()], revision)?;
+        let belongs = |object: &Arc<Versioned>| object.revision <= revision && topic.contains(object);
+        let mut objects = Vec::new();
+        let mut from = Bound::Included(topic.first_key());
+        loop {
+            let chunk = self.candidates(topic, from.as_ref());
+            let last = chunk.get(CHUNK - 1).map(|object| object.key.clone());
+            objects.extend(chunk.into_iter().filter(belongs));
+            let Some(last) = last else { break };
+            from = Bound::Excluded(last);
+        }
+        let (unchanged, scanned_at) = (objects.len(), self.revision());
+        while changes.cursor() < scanned_at.min(self.revision()) {
+            let replaced = changes.poll()?.events.into_iter().filter_map(|event| event.old);
+            objects.extend(replaced.filter(belongs));
+        }
+        if objects.len() > unchanged {
+            objects.sort_by(|a, b| a.key.cmp(&b.key));
+            objects.dedup_by_key(|object| object.revision);
+        }
+        Ok(objects)
+    }
+
+    /// The next chunk of current objects that may belong to the topic.
+    pub(super) fn candidates(&self, topic: &Topic, from: Bound<&Key>) -> Vec<Arc<Versioned>> {
+        self.read(|state| {
+            let candidates = state.objects().candidates(topic, from);
+            candidates.take_while(|object| topic.spans(&object.key)).take(CHUNK).cloned().collect()
+        })
     }
 }

@@ -1,4 +1,4 @@
-//! The gRPC and REST servers. They decode a request, call `trellis-apiserver` or `trellis-management`, and map the error.
+//! The gRPC and REST servers. They decode a request, call an operation of a crate below, and map the error.
 #![forbid(unsafe_code)]
 #![allow(missing_docs, reason = "most items are public only for the start-up code")]
 
@@ -8,3 +8,4 @@ pub mod limits;
 pub mod monitoring;
 pub mod observer;
 pub mod rest;
+mod status;

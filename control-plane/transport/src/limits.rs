@@ -1,6 +1,7 @@
 //! Who calls, how much each caller may have under way at once, and whose turn it is.
 
 mod class;
+pub(crate) mod metrics;
 mod queue;
 mod scheduler;
 
@@ -10,16 +11,19 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use tonic::{Request, Status};
 use trellis_apiserver::auth::Caller;
-use trellis_apiserver::ops::ApiError;
+use trellis_apiserver::ops::{ApiError, Ops};
+use trellis_management::membership;
 use trellis_proto::identity::Identity;
-use trellis_proto::server::peer;
+use trellis_proto::server::{PeerInfo, peer};
 
 pub(crate) use self::class::{Class, Client, source};
+use self::metrics::Shed;
 pub(crate) use self::scheduler::{Access, Scheduler, Ticket};
-use super::grpc::oversize::MAX_REQUEST_BYTES;
-use super::grpc::status::status;
-use crate::monitoring::queues::{self, Shed};
+use crate::status::status;
 
+/// Largest message read by the Resources service: several times what an object may have, so that
+/// it is validation that refuses an object, naming it.
+pub const MAX_REQUEST_BYTES: usize = 8 * 1024 * 1024;
 /// Calls of one client at once, writes in streams among them: four times what a busy benchmark uses, and small enough that
 /// a client gone wild cannot starve the others of memory.
 const MAX_CALLS: usize = 1_024;
@@ -97,7 +101,7 @@ impl Count {
         let limit = what.limit(caller.as_ref());
         let sum = |taken: usize| taken.checked_add(places).filter(|sum| *sum <= limit);
         if self.taken.fetch_update(Ordering::Relaxed, Ordering::Relaxed, sum).is_err() {
-            queues::shed(Class::of(caller.as_ref()), Shed::Limit);
+            metrics::shed(Class::of(caller.as_ref()), Shed::Limit);
             let who = caller.as_ref().map_or_else(|| "without a certificate,".into(), Caller::to_string);
             return Err(ApiError::TooMany { who, what: what.name(), limit });
         }
@@ -284,6 +288,14 @@ pub fn identity(extensions: &tonic::Extensions) -> Result<Identity, Status> {
 /// Where a request came from, for the log.
 pub(crate) fn address_of<T>(request: &Request<T>) -> String {
     peer(request).map(|p| p.address.clone()).unwrap_or_default()
+}
+
+/// See [`membership::refuse_replaced`].
+///
+/// # Errors
+/// PERMISSION_DENIED or UNAUTHENTICATED, and UNAVAILABLE while it cannot be known.
+pub async fn refuse_replaced(ops: &Ops, peer: Option<&PeerInfo>) -> Result<(), Status> {
+    membership::refuse_replaced(ops, peer).await.map_err(status)
 }
 
 #[cfg(test)]

@@ -12,6 +12,8 @@ pub(crate) enum Rule {
     Layers(&'static [&'static [&'static str]]),
     /// No cycle among the top-level modules.
     NoCycle,
+    /// Takes the place of `NoCycle` for one crate: exactly these top-level modules are in a cycle.
+    OnlyCycleOf(&'static [&'static str]),
     /// No cycle among the children of this top-level module.
     NoCycleIn(&'static str),
     /// The most top-level modules that have a file of their own.
@@ -31,6 +33,11 @@ pub(crate) fn check(workspace: &Path, rules: &[(&str, Rule)]) -> Vec<String> {
             all.push(format!("{pattern}: no such crate"));
         }
         for member in selected {
+            let has_exception =
+                rules.iter().any(|(name, rule)| *name == member && matches!(rule, Rule::OnlyCycleOf(_)));
+            if has_exception && matches!(rule, Rule::NoCycle) {
+                continue;
+            }
             let violations = rule.violations(&workspace.join(member));
             all.extend(violations.iter().map(|violation| format!("{member}: {violation}")));
         }
@@ -54,6 +61,7 @@ impl Rule {
                 if violations.is_empty() { cycles(&library, &[]) } else { violations }
             }
             Self::NoCycle => cycles(&Crate::read(directory), &[]),
+            Self::OnlyCycleOf(known) => other_cycles(&Crate::read(directory), known),
             Self::NoCycleIn(parent) => {
                 let library = Crate::read(directory);
                 if !library.top_level_modules.iter().any(|name| name == parent) {
@@ -91,8 +99,22 @@ fn outside_of_layers(library: &Crate, layers: &[&[&str]]) -> Vec<String> {
     violations
 }
 
-/// One import for each edge of a cycle among the children of `parent`.
 fn cycles(library: &Crate, parent: &[String]) -> Vec<String> {
+    imports_in_cycles(library, parent).into_iter().map(describe_cycle).collect()
+}
+
+/// A module that has left the cycle must leave `known` too, so that it cannot return.
+fn other_cycles(library: &Crate, known: &[&str]) -> Vec<String> {
+    let imports = imports_in_cycles(library, &[]);
+    let freed = known.iter().filter(|name| imports.iter().all(|import| import.module[0] != **name));
+    let mut violations: Vec<String> = freed.map(|name| format!("{name} is in no cycle")).collect();
+    let others = imports.into_iter().filter(|import| !known.contains(&import.module[0].as_str()));
+    violations.extend(others.map(describe_cycle));
+    violations
+}
+
+/// One import for each edge of a cycle among the children of `parent`.
+fn imports_in_cycles<'a>(library: &'a Crate, parent: &[String]) -> Vec<&'a Import> {
     let mut edges = BTreeMap::new();
     for import in &library.imports {
         if let Some([from, ..]) = import.module.strip_prefix(parent)
@@ -113,7 +135,11 @@ fn cycles(library: &Crate, parent: &[String]) -> Vec<String> {
         seen.contains(goal)
     };
     let in_cycles = edges.iter().filter(|((from, to), _)| reaches(to, from));
-    in_cycles.map(|(_, import)| format!("in a cycle: {}", describe(import))).collect()
+    in_cycles.map(|(_, import)| *import).collect()
+}
+
+fn describe_cycle(import: &Import) -> String {
+    format!("in a cycle: {}", describe(import))
 }
 
 fn describe(import: &Import) -> String {

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::error::CliError;
+pub use crate::global::CONFIG_DIR;
 
 /// All services.
 pub const TARGET: &str = "trellis.target";
@@ -13,14 +14,6 @@ pub(crate) const UNITS: &[&str] =
     &["trellis-node-agent.service", "trellis-control-plane.service", "trellis-netd.service"];
 /// Where the agent's unit has it make the Pods' cgroups.
 pub const POD_CGROUP: &str = "/trellis.slice/trellis-pods.slice";
-/// Where the units look for their configuration.
-pub const CONFIG_DIR: &str = "/etc/trellis";
-
-/// The node configuration of commands that have no `--config-dir`.
-#[must_use]
-pub fn config_dir() -> PathBuf {
-    std::env::var_os("TRELLIS_CONFIG_DIR").map_or_else(|| CONFIG_DIR.into(), PathBuf::from)
-}
 
 /// systemd runs this machine and knows our units.
 #[must_use]

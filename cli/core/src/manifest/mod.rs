@@ -2,11 +2,9 @@
 //!
 //! Every non-empty document yields objects or an error; none is dropped.
 
-mod budget;
 pub mod program;
 mod source;
 
-pub use budget::{Budget, Exceeded};
 use serde_json::{Value, json};
 pub use source::{Input, Source, build_kustomization, read_file, read_stdin};
 use trellis_model::resource::is_custom_group;
@@ -16,6 +14,7 @@ use crate::error::CliError;
 pub use crate::kinds::builtin::Validate;
 use crate::kinds::{Kind, Kinds, builtin};
 use crate::session::{Session, identity};
+pub use crate::yaml::{Budget, Exceeded};
 
 /// One object of a manifest.
 #[derive(Clone, Debug)]

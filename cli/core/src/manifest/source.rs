@@ -4,9 +4,10 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
+use serde_json::Value;
 use trellis_proto::text;
 
-use super::program;
+use super::{Budget, program};
 use crate::error::{CliError, about};
 
 /// Largest file, or stream on stdin.
@@ -140,6 +141,22 @@ fn walk(dir: &Path, recursive: bool, found: &mut Vec<PathBuf>) -> Result<(), Cli
         }
     }
     Ok(())
+}
+
+impl Budget {
+    /// The same for a regular file.
+    pub fn values_in(&mut self, file: &Path) -> Option<Vec<Value>> {
+        if self.exceeded.is_some() || !file.is_file() {
+            return None;
+        }
+        let input = read_file(file).ok()?;
+        self.values(&input.origin, &input.text)
+    }
+
+    /// The first document of a file, or null.
+    pub fn first_in(&mut self, file: &Path) -> Value {
+        self.values_in(file).into_iter().flatten().next().unwrap_or_default()
+    }
 }
 
 #[cfg(test)]

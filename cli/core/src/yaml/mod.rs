@@ -1,14 +1,14 @@
 //! Manifest files: their text encodings, and YAML output as kubectl writes it.
 
+mod budget;
 #[cfg(test)]
 mod tests;
 mod write;
 
+pub use budget::{Budget, Exceeded};
 use serde_json::Value;
 use trellis_model::yaml::Document;
 pub use write::{sorted, write};
-
-use crate::manifest::Budget;
 
 /// Decodes UTF-8, or UTF-16 with a byte order mark (which Windows PowerShell writes).
 pub fn decode(bytes: Vec<u8>) -> Result<String, String> {

@@ -8,14 +8,17 @@ use trellis_model::resource::is_custom_group;
 use trellis_proto::api::certificates_client::CertificatesClient;
 use trellis_proto::api::volumes_client::VolumesClient;
 use trellis_proto::api::{
-    ApiResource, DiscoverRequest, InspectVolumeRequest, ListRequest, ListValidityRequest, ObjectKey,
+    ApiResource, DiscoverRequest, InspectVolumeRequest, ListRequest, ListValidityReply, ListValidityRequest, ObjectKey,
 };
 use trellis_proto::client::Connection;
 
 use crate::facts::Question;
-use crate::judge::certificates::ControlPlane;
 
 const MAX_REMAINING_PER_KIND: u32 = 5;
+
+/// The certificates of the CA and of the members that are up.
+#[derive(Default)]
+pub struct ControlPlane(pub(crate) ListValidityReply);
 
 impl ControlPlane {
     pub async fn fetch(conn: &Connection) -> Result<Self, Status> {

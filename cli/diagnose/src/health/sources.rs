@@ -16,7 +16,7 @@ use trellis_proto::api::{
 use trellis_proto::client::{Chan, Connection};
 use trellis_proto::patience::stretched;
 
-use crate::judge::certificates::ControlPlane;
+use crate::gather::cluster::ControlPlane;
 
 /// A member gives a test write 5 s, and more if the others are far away.
 const TIMEOUT: Duration = Duration::from_secs(12);

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use trellis_model::k8s_openapi::api::core::v1::Node;
-use trellis_proto::api::{CertificateValidity, ListValidityReply};
+use trellis_proto::api::CertificateValidity;
 use trellis_proto::renewal::{VALIDITY_ANNOTATION, Validity};
 
+use crate::gather::cluster::ControlPlane;
 use crate::object::Named;
 use crate::report::{Finding, Reason};
 
@@ -64,10 +65,6 @@ pub fn of_node(node: &Node, now: Timestamp) -> Vec<Finding> {
     daemons.filter_map(|daemon| of_daemon(daemon, node.name(), *published.get(daemon.key)?, now)).collect()
 }
 
-/// The certificates of the CA and of the members that are up.
-#[derive(Default)]
-pub struct ControlPlane(pub(crate) ListValidityReply);
-
 fn validity(listed: &CertificateValidity) -> Validity {
     Validity::new(listed.not_before_unix_seconds, listed.not_after_unix_seconds)
 }
@@ -92,6 +89,8 @@ impl ControlPlane {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use serde_json::json;
+
+    use trellis_proto::api::ListValidityReply;
 
     use super::*;
 

@@ -164,7 +164,8 @@ impl Agents {
         encode::decode(&found, self.ops.admission().sealer())
     }
 
-    fn channel(&self, node: &str) -> Result<AgentChannel, ApiError> {
+    /// Like [`Agents::of_node`], at the address that this member last saw.
+    pub fn channel(&self, node: &str) -> Result<AgentChannel, ApiError> {
         let address = self.address(node)?;
         let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((known, channel)) = channels.get(node)

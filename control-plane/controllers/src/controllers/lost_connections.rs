@@ -14,9 +14,9 @@ use trellis_model::Resource;
 use trellis_model::lost_pods::LostPods;
 use trellis_model::settings::{RESET_LOST_CONNECTIONS, Settings};
 
-use crate::controllers::node::situation::Subject;
 use crate::reconcile::builtin::{is_dead, node_of};
 use crate::reconcile::{Cache, Change, Context, Controller, Item, ObjectKey, Plan, PodSummary, Priority, Watch};
+use crate::subject::Subject;
 
 /// Bounds the annotation. Connections to further ports of one node are left alone.
 const MAX_HOST_PORTS: usize = 1024;

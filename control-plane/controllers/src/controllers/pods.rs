@@ -14,12 +14,6 @@ pub fn active(pod: &Item<PodSummary>) -> bool {
     pod.object.is_active()
 }
 
-/// Whether it is no replica any more, but may still run: it is replaced on a lost node, or in its grace period.
-pub(crate) fn is_leaving(pod: &Item<PodSummary>) -> bool {
-    let is_stopping = pod.object.metadata.deletion_grace_period_seconds.is_some_and(|seconds| seconds > 0);
-    (pod.object.replaced || is_stopping) && !pod.object.is_finished()
-}
-
 /// Its phase; Pending before anybody said.
 pub fn phase(pod: &Pod) -> &str {
     pod.status.as_ref().and_then(|s| s.phase.as_deref()).unwrap_or("Pending")

@@ -14,11 +14,11 @@ use super::images::Spares;
 use super::pod::{PodInfo, PodKey};
 use super::provisioning::{Provisioning, Selection};
 use super::{Decision, Scheduler, write};
-use crate::controllers::node::situation::Subject;
 use crate::reconcile::{
     Change, Context, Controller, ObjectKey, Plan, PodSummary, TRANSACTION_BYTES, Watch, Write, WriteError, Written,
 };
 use crate::storage::{CLAIMS_BY_VOLUME, Host, PODS_BY_CLAIM, Requirements, VOLUMES_BY_DIRECTORY, VOLUMES_BY_OFFER};
+use crate::subject::Subject;
 
 /// Decisions in one transaction.
 const BATCH: usize = 128;

@@ -10,10 +10,10 @@ use trellis_model::resources::{Amounts, pod_requests};
 use trellis_model::{images, node_affinity, node_loss};
 
 use super::rules::{Labels, Rules};
-use crate::controllers::pods;
 use crate::reconcile::builtin::node_of;
 use crate::reconcile::{Item, PodSummary, controller_of};
 use crate::storage::Requirements;
+use crate::subject::is_leaving;
 
 /// Names under which Pods ask for this scheduler.
 const OWN_NAMES: [&str; 2] = ["default-scheduler", "trellis-scheduler"];
@@ -119,7 +119,7 @@ impl PodInfo {
 
     /// [`PodInfo::recreated_by`], while it keeps that Deployment's new Pods off its node.
     pub(super) fn blocks(&self) -> Option<&Arc<str>> {
-        if pods::is_leaving(&self.item) { self.recreated_by.as_ref() } else { None }
+        if is_leaving(&self.item) { self.recreated_by.as_ref() } else { None }
     }
 
     fn spec(&self) -> Option<&PodSpec> {

@@ -12,9 +12,9 @@ use super::{
     Claim, DriverClaim, DriverClaims, Host, Unbound, Volume, bind, clone, provision, request_provisioning, users,
     volume_of, was_bound,
 };
-use crate::controllers::node::situation::Subject;
 use crate::reconcile::cache::summary::PodClaim;
 use crate::reconcile::{Cache, Item, PodSummary, Write};
+use crate::subject::Subject;
 
 /// A snapshot of a Pod's claims and their volumes. The default is that of a Pod without claims.
 #[derive(Debug, Clone, Default, PartialEq)]

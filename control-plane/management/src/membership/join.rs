@@ -15,8 +15,8 @@ use trellis_proto::pki::{self, CertificateAuthority};
 use trellis_store::raft::MAX_VOTERS;
 use trellis_store::{Command, Op, OpError, Outcome, SysValue, SysWhen, When};
 
-use super::token::{self, Presented, TokenError, TokenRecord, Use};
-use crate::ClusterOps;
+use crate::token::{Presented, TokenError, TokenRecord, Use};
+use crate::{ClusterOps, token};
 
 /// Tries when another join was faster with the next member id.
 const ATTEMPTS: usize = 8;

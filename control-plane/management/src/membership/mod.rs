@@ -1,11 +1,9 @@
 //! Which machines belong to the cluster, and which of them are control-plane members.
 
 mod join;
-mod locate;
 mod members;
 mod replaced;
 mod sole_member;
-pub mod token;
 
 use std::sync::{Arc, PoisonError};
 
@@ -15,13 +13,10 @@ use trellis_proto::api;
 use trellis_proto::round_trips::RoundTrips;
 use trellis_store::raft::Overview;
 
-pub use self::locate::{LocateError, locate};
 pub use self::replaced::{RegistrationCheck, refuse_replaced};
 pub use self::sole_member::make_sole_member;
-use crate::ClusterOps;
-
-/// Members being added at once; a cluster has five at most.
-pub(crate) const ADDING_AT_ONCE: usize = 8;
+use crate::cluster::ADDING_AT_ONCE;
+use crate::{ClusterOps, token};
 
 impl ClusterOps {
     /// The membership as the leader knows it.

@@ -13,7 +13,7 @@ use trellis_store::Store;
 use trellis_store::raft::Member;
 
 use crate::ClusterOps;
-use crate::membership::locate;
+use crate::locator::locate;
 
 /// Why the holder of a node's key no longer belongs to the cluster.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]

@@ -6,6 +6,7 @@
 //! with a full scan after each batch of changes.
 //! A change costs O(log objects) and one decode; a query costs O(log objects + results).
 
+pub mod builtin;
 mod counts;
 mod definition;
 pub mod meta;
@@ -36,7 +37,7 @@ pub use typed::Index;
 pub(crate) use typed::Schema;
 use typed::{AnyItem, TypedStore};
 
-use super::{Cached, Item, ObjectKey, builtin};
+use super::{Cached, Item, ObjectKey};
 
 /// One object's change.
 #[derive(Debug, Clone)]

@@ -1,5 +1,5 @@
 //! Backups: the stream of a cluster's objects and volumes, the leader's scheduled backups, and the changes that a
-//! restore makes to old objects. [`trellis_backup::format`] is the file format.
+//! restore makes to old objects. [`trellis_backup`] writes them.
 
 pub mod attachments;
 mod catalog;

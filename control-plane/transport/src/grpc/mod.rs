@@ -26,8 +26,9 @@ pub mod resources;
 pub mod response_buffer;
 mod restores;
 pub mod settings;
-pub mod status;
 pub mod support;
 mod trash;
 pub mod volumes;
 mod writes;
+
+use crate::status;

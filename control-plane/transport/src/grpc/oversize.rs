@@ -1,6 +1,6 @@
 //! Requests too large for the transport.
 //!
-//! Whatever validation could refuse by name is let through to it ([`MAX_REQUEST_BYTES`]). What is
+//! Whatever validation could refuse by name is let through to it ([`crate::limits::MAX_REQUEST_BYTES`]). What is
 //! larger still is refused by the transport, in words of its own and with a code that means
 //! "compacted away" in this API: that answer is replaced here.
 
@@ -11,9 +11,6 @@ use trellis_store::{LimitExceeded, MAX_OBJECT_BYTES};
 
 use super::status::status;
 
-/// Largest message read by the Resources service: several times what an object may have, so that
-/// it is validation that refuses an object, naming it.
-pub const MAX_REQUEST_BYTES: usize = 8 * 1024 * 1024;
 /// Largest message read by the Cluster service, also from callers without a certificate: a join with its three
 /// certificate requests has 2 KiB.
 pub const MAX_CLUSTER_REQUEST_BYTES: usize = 16 * 1024;

@@ -23,10 +23,10 @@ use trellis_proto::patience::stretched;
 use trellis_proto::server::PeerInfo;
 
 use super::login::log_in;
-use super::oversize::{MAX_CLUSTER_REQUEST_BYTES, MAX_REQUEST_BYTES};
+use super::oversize::MAX_CLUSTER_REQUEST_BYTES;
 use super::response_buffer::until_sent;
 use super::status::status;
-use crate::limits::{Access, Class, Client, Limits, Permit, Room, identity, source};
+use crate::limits::{Access, Class, Client, Limits, MAX_REQUEST_BYTES, Permit, Room, identity, source};
 
 /// The two calls that go without a certificate.
 const JOIN: &str = "/trellis.api.v1.Cluster/Join";

@@ -26,8 +26,7 @@ use super::login::{authorized, authorized_write, completed};
 use super::oversize::named;
 use super::resources::{object, reply, target};
 use super::status::status;
-use crate::grpc::cluster::refuse_replaced;
-use crate::limits::{Access, Calls, Client, Limits, Permit, Scheduler};
+use crate::limits::{Access, Calls, Client, Limits, Permit, Scheduler, refuse_replaced};
 use crate::observer::grpc_outcome;
 
 /// Writes of one stream at once: an eighth of what a client may have under way; more wait in the

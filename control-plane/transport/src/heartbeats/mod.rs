@@ -24,8 +24,8 @@ use trellis_proto::patience::stretched;
 use trellis_proto::server::{PeerInfo, peer};
 use trellis_store::raft::{Consensus, NodeHeartbeat};
 
-use crate::grpc::cluster::refuse_replaced;
 use crate::grpc::nodes::{clipped, network_report};
+use crate::limits::refuse_replaced;
 use fencing::Fencing;
 use relay::{Relay, Ticket};
 

@@ -19,8 +19,8 @@ use trellis_proto::patience::stretched;
 use trellis_proto::status::{TOO_MANY_REQUESTS, with_details};
 
 use super::class::{Class, Client};
+use super::metrics::{self, Shed};
 use super::queue::{Config, FlowId, Position, Queue, Verdict};
-use crate::monitoring::queues::{self, Shed};
 
 const BUDGET_PER_THREAD: Duration = Duration::from_millis(5);
 const EXCESS_WAIT: Duration = Duration::from_secs(1);
@@ -146,7 +146,7 @@ impl Ticket {
             polled.map(Ok)
         })
         .await;
-        queues::waited(self.class, self.waited);
+        metrics::waited(self.class, self.waited);
         result
     }
 
@@ -162,12 +162,12 @@ impl Ticket {
 
     fn finish(&self, cost: Duration) {
         self.scheduler.lock().queue.finish(self.flow, cost);
-        queues::busy(self.class, cost);
+        metrics::busy(self.class, cost);
     }
 
     fn charge(&self, cost: Duration) {
         self.scheduler.lock().queue.charge(self.flow, cost);
-        queues::busy(self.class, cost);
+        metrics::busy(self.class, cost);
     }
 
     /// True when the next step may run, and false if it is shed.
@@ -178,7 +178,7 @@ impl Ticket {
                 verdict = ready!(Pin::new(&mut waiting.verdict).poll(cx)).ok();
                 self.waited = waiting.since.elapsed();
                 self.waiting = None;
-                queues::depth(self.class).dec();
+                metrics::depth(self.class).dec();
             }
             if verdict == Some(Verdict::Shed) {
                 return Poll::Ready(false);
@@ -196,7 +196,7 @@ impl Ticket {
             let was_dispatching = std::mem::replace(&mut state.dispatching, true);
             drop(state);
             self.waiting = Some(Waiting { position, since, verdict });
-            queues::depth(self.class).inc();
+            metrics::depth(self.class).inc();
             if !was_dispatching {
                 tokio::spawn(self.scheduler.clone().dispatch());
             }
@@ -204,7 +204,7 @@ impl Ticket {
     }
 
     fn shed(&self) -> Status {
-        queues::shed(self.class, Shed::Overload);
+        metrics::shed(self.class, Shed::Overload);
         let client = self.scheduler.lock().queue.client(self.flow).map(Client::to_string).unwrap_or_default();
         let message = format!("this member is overloaded and cannot serve more requests of {client}; retry later");
         with_details(Code::ResourceExhausted, message, TOO_MANY_REQUESTS, Vec::new())
@@ -216,7 +216,7 @@ impl Drop for Ticket {
         let mut state = self.scheduler.lock();
         if let Some(waiting) = &self.waiting {
             state.queue.remove(self.flow, waiting.position);
-            queues::depth(self.class).dec();
+            metrics::depth(self.class).dec();
         }
         state.queue.leave(self.flow, Instant::now());
     }

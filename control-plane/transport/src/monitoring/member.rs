@@ -34,7 +34,7 @@ pub async fn collect(consensus: &Consensus, metrics: &mut Metrics) {
     metrics.gauge("trellis_feature_level", "The cluster's feature level", consensus.store().feature_level());
     consensus.collect_progress(metrics);
     counters::collect(metrics);
-    super::queues::collect(metrics);
+    crate::limits::metrics::collect(metrics);
     backups::collect(consensus.store(), metrics);
     if !leads {
         return;

@@ -3,7 +3,6 @@
 mod backups;
 mod cluster;
 mod member;
-pub(crate) mod queues;
 
 use std::time::Duration;
 

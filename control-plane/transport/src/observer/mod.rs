@@ -17,7 +17,6 @@ use trellis_proto::server::PeerInfo;
 
 use crate::rest::{self, Query, Route};
 pub use request_metrics::CertificateExpiry;
-pub(crate) use request_metrics::Terminated;
 use request_metrics::{RequestMetrics, RestRequest};
 
 /// The stream whose messages are logged as requests of their own.
@@ -61,11 +60,15 @@ impl Observer {
         Observation { metrics: &self.metrics, entry, rest, is_write_stream: request.uri().path() == WRITE_STREAM }
     }
 
-    pub(crate) fn collect(&self, metrics: &mut Metrics) {
-        self.metrics.collect(metrics);
-        if let Some(auditor) = &self.auditor {
-            auditor.collect(metrics);
-        }
+    /// For [`rest::State::collect_requests`].
+    pub fn collector(&self) -> Arc<dyn Fn(&mut Metrics) + Send + Sync> {
+        let observer = self.clone();
+        Arc::new(move |metrics| {
+            observer.metrics.collect(metrics);
+            if let Some(auditor) = &observer.auditor {
+                auditor.collect(metrics);
+            }
+        })
     }
 }
 

@@ -13,7 +13,7 @@ use trellis_proto::monitoring::Metrics;
 use trellis_proto::renewal::Validity;
 use trellis_proto::server::PeerInfo;
 
-use crate::rest::Route;
+use crate::rest::{Route, Terminated};
 
 /// Further resources are counted without their names.
 const MAX_RESOURCES: usize = 512;
@@ -21,10 +21,6 @@ const MAX_RESOURCES: usize = 512;
 const BUCKETS_SECONDS: [f64; 12] = [0.005, 0.025, 0.05, 0.1, 0.2, 0.4, 1.0, 2.0, 5.0, 10.0, 30.0, 60.0];
 /// Includes the thresholds of the usual alerts: a day and a week.
 const EXPIRY_BUCKETS_HOURS: [f64; 10] = [0.0, 1.0, 6.0, 24.0, 48.0, 96.0, 168.0, 720.0, 2160.0, 8640.0];
-
-/// In the extensions of the response to a request that was shed or timed out.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Terminated;
 
 /// When a client's certificate expires. It is parsed once for a connection, and put in each request's extensions.
 #[derive(Debug, Clone, Copy)]

@@ -16,7 +16,7 @@ use trellis_proto::server::PeerInfo;
 use super::route::Verb;
 use super::streams::{elements, is_websocket};
 use super::{Query, Response, Result, Route, State};
-use crate::grpc::cluster::refuse_replaced;
+use crate::limits::refuse_replaced;
 
 /// A browser cannot set headers on a WebSocket request, so it offers this and its token as a subprotocol.
 const TOKEN_PROTOCOL: &str = "base64url.bearer.authorization.k8s.io.";

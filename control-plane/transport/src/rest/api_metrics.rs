@@ -26,7 +26,7 @@ impl Monitored for Member {
     async fn collect(&self, metrics: &mut Metrics) {
         metrics.gauges("kubernetes_build_info", "The Kubernetes version", "git_version", [(git_version(), 1_u8)]);
         metrics.certificate(self.0.agents.credentials());
-        self.0.observer.collect(metrics);
+        (self.0.collect_requests)(metrics);
         queue_metrics::collect(metrics);
         collect_api_services(&self.0.aggregator, metrics);
         crate::monitoring::collect(&self.0.consensus, metrics).await;

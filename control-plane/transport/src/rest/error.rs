@@ -12,8 +12,7 @@ use trellis_model::FieldError;
 
 use super::protobuf::encode::EncodeError;
 use super::{Response, response};
-use crate::grpc::status::agent_status;
-use crate::observer::Terminated;
+use crate::status::agent_status;
 
 /// Messages can quote the request, so they are truncated.
 const MAX_MESSAGE_BYTES: usize = 32 * 1024;
@@ -241,6 +240,10 @@ impl From<tonic::Status> for Error {
         }
     }
 }
+
+/// In the extensions of the response to a request that was shed or timed out.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Terminated;
 
 #[cfg(test)]
 mod tests {

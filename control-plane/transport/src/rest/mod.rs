@@ -38,8 +38,10 @@ mod view;
 mod watch;
 mod write;
 
+use std::sync::Arc;
+
 pub(crate) use axum::response::Response;
-pub(crate) use error::{Error, Result};
+pub(crate) use error::{Error, Result, Terminated};
 pub(crate) use request::{Query, Request};
 pub(crate) use route::Route;
 pub use router::router;
@@ -49,6 +51,7 @@ use tokio_util::sync::CancellationToken;
 use trellis_apiserver::ops::Ops;
 use trellis_base::agents::Agents;
 use trellis_management::aggregation::Aggregator;
+use trellis_proto::monitoring::Metrics;
 use trellis_store::raft::Consensus;
 pub use versions::ALTERNATE_VERSIONS;
 pub use versions::built_in_versions;
@@ -63,8 +66,8 @@ pub struct State {
     pub agents: Agents,
     pub aggregator: Aggregator,
     pub consensus: Consensus,
-    /// For `/metrics`.
-    pub observer: crate::observer::Observer,
+    /// Adds the metrics of requests and of the audit log to `/metrics`.
+    pub collect_requests: Arc<dyn Fn(&mut Metrics) + Send + Sync>,
     /// Cancelled when the member stops. Long-running requests must end then.
     pub stop: CancellationToken,
 }

@@ -16,7 +16,7 @@ use super::protobuf::encode;
 use super::streams::{Upgrade, elements, encoding::Encoding as Messages, is_websocket};
 use super::view::{Encoding, View};
 use super::{Error, Request, Response, Result, State, response};
-use crate::grpc::cluster::refuse_replaced;
+use crate::limits::refuse_replaced;
 
 /// Without `timeoutSeconds`, a watch ends after a random time in this range, and the client is authorized anew.
 const DEFAULT_TIMEOUT_SECONDS: std::ops::Range<u64> = 1_800..3_600;

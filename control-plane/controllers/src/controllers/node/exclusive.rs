@@ -11,10 +11,10 @@ use trellis_model::failover::{self, CONFIRM_START, EXCLUSIVE_CLAIMS};
 use trellis_model::{node_affinity, taints};
 
 use super::evict::toleration;
-use super::situation::Subject;
 use crate::reconcile::builtin::node_of;
 use crate::reconcile::{Cache, Change, Context, Controller, Item, ObjectKey, Plan, PodSummary, Watch};
 use crate::storage::{Host, is_reachable};
+use crate::subject::Subject;
 
 const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
 

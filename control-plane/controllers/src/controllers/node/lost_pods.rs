@@ -29,12 +29,13 @@ use trellis_proto::patience::stretched;
 use super::decision::{Action, Cause, Elapsed, Successor, Workload, decide};
 use super::evict::toleration;
 use super::release::{Order, remove_condition};
-use super::situation::{self, Subject};
+use super::situation;
 use super::{COMPONENT, READY, evict};
 use crate::controllers::{pods, volume};
 use crate::nodes::NodeHealth;
 use crate::reconcile::{Cache, EventRecord, Item, Now, Plan, PodSummary, pod_deletion};
 use crate::scheduler::machine::Vacancies;
+use crate::subject::Subject;
 
 /// How often a decision is revisited that depends on other objects, or on the second of a timestamp.
 pub(super) const RECHECK: Duration = Duration::from_secs(1);

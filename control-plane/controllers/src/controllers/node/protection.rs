@@ -5,13 +5,13 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Namespace, Node};
 
 use super::handback::Protection;
-use super::situation::Subject;
 use crate::controllers::pods;
 use crate::controllers::replicaset::rank::deletion_cost;
 use crate::controllers::replicaset::replacement::Chains;
 use crate::reconcile::builtin::node_of;
 use crate::reconcile::{Item, PodSummary};
 use crate::scheduler::rules::{Labels, Rules, Term};
+use crate::subject::Subject;
 
 const AFFINITY: &str = "moving back would break a required affinity";
 

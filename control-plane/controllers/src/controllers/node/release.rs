@@ -18,12 +18,13 @@ use super::handback::{Facts, Original, Protection, Replacement, Step, decide};
 use super::lost_pods::{Planner, RECHECK, event, is_written};
 use super::protection::Swap;
 use super::ready_status;
-use super::situation::{Subject, cause};
+use super::situation::cause;
 use crate::controllers::pods;
 use crate::controllers::replicaset::replacement::{Chains, NEXT_TO_START};
 use crate::nodes::NodeHealth;
 use crate::reconcile::builtin::node_of;
 use crate::reconcile::{Item, Phase, Plan, PodSummary, pod_deletion};
+use crate::subject::Subject;
 
 /// A container without a probe is Ready before it listens or crashes, so it must first run for this long.
 const UNPROBED_UPTIME: Duration = Duration::from_secs(20);

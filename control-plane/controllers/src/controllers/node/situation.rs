@@ -2,20 +2,21 @@
 
 use std::sync::Arc;
 
-use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, StatefulSet};
+use k8s_openapi::api::apps::v1::{ReplicaSet, StatefulSet};
 use k8s_openapi::api::batch::v1::{Job, JobSpec};
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, ReplicationController, Taint};
 use trellis_model::evacuation::{Evacuation, is_shutting_down};
 use trellis_model::failover::{self, LocalData, Replica, WaitReason};
 use trellis_model::storage::csi;
-use trellis_model::{Resource, Typed, host_data, node_loss, taints, workload};
+use trellis_model::{host_data, node_loss, taints, workload};
 
 use super::decision::{Action, Cause, Decision, Elapsed, Successor, Workload, decide};
 use super::{is_dead, ready_status};
 use crate::controllers::{pods, volume};
 use crate::reconcile::builtin::node_of;
-use crate::reconcile::{Cache, Item, Phase, PodSummary};
+use crate::reconcile::{Item, Phase, PodSummary};
 use crate::storage::{Volume, volume_of};
+use crate::subject::Subject;
 
 pub(super) fn loss_taint(node: &Node) -> Option<&Taint> {
     node.spec.as_ref()?.taints.as_ref()?.iter().find(|taint| taints::is_node_loss(taint))
@@ -33,13 +34,6 @@ pub(crate) fn cause(node: &Node) -> Option<Cause> {
             is_overdue.then_some(Cause::NotReady)
         }
     }
-}
-
-/// A Pod, and the cache with its owners, claims and siblings.
-#[derive(Clone, Copy)]
-pub(crate) struct Subject<'a> {
-    pub pod: &'a Item<PodSummary>,
-    pub cache: &'a Cache,
 }
 
 impl<'a> Subject<'a> {
@@ -162,28 +156,6 @@ impl<'a> Subject<'a> {
             .collect()
     }
 
-    /// Whether its ReplicaSet or Deployment has been deleted. The garbage collector may not have reached the Pod yet.
-    pub(super) fn has_lost_its_workload(self) -> bool {
-        if self.pod.controller().is_none_or(|owner| owner.kind != Resource::ReplicaSet.name()) {
-            return false;
-        }
-        let Some(set) = self.owner::<ReplicaSet>() else { return true };
-        let had_deployment = set.controller().is_some_and(|owner| owner.kind == Resource::Deployment.name());
-        set.deleting() || (had_deployment && self.deployment().is_none())
-    }
-
-    /// Whether it is the Pod of a deleted `Recreate` Deployment, and may still write to this claim.
-    pub(crate) fn keeps_claim(self, claim: &str) -> bool {
-        let pod = &self.pod.object;
-        if !failover::exclusive_claims(&pod.metadata).any(|name| name == claim) {
-            return false;
-        }
-        // Only finalizers keep a Pod whose grace period is 0.
-        let is_removed = pod.metadata.deletion_grace_period_seconds == Some(0);
-        let has_stopped = is_removed || pod.is_finished() || pod.stopped_by_shutdown || pod.replaced;
-        !has_stopped && self.has_lost_its_workload()
-    }
-
     /// Whether it has a single-node claim on shared storage, where nothing would keep a second node out.
     fn has_unguarded_claim(self) -> bool {
         let is_shared = |volume: &Volume| match csi::source(&volume.object) {
@@ -221,12 +193,6 @@ impl<'a> Subject<'a> {
         Some(ReplicaSpec { replicas: replicas.unwrap_or(1), min_ready_seconds: min_ready_seconds.unwrap_or(0) })
     }
 
-    /// The UID of the Pod's Deployment, if that has the `Recreate` strategy.
-    pub(crate) fn recreated_by(self) -> Option<&'a str> {
-        let deployment = self.deployment()?;
-        if failover::is_recreated(deployment) { deployment.metadata.uid.as_deref() } else { None }
-    }
-
     fn is_recreated(self) -> bool {
         self.recreated_by().is_some()
     }
@@ -244,12 +210,6 @@ impl<'a> Subject<'a> {
         spec.is_some_and(|spec| spec.pod_replacement_policy.as_deref() == Some("Failed") && !ignores_disruptions(spec))
     }
 
-    fn deployment(self) -> Option<&'a Deployment> {
-        let owner = self.owner::<ReplicaSet>()?.controller().filter(|o| o.kind == Resource::Deployment.name())?;
-        let deployment = self.cache.get::<Deployment>(self.pod.namespace(), &owner.name)?;
-        (deployment.uid() == owner.uid && !deployment.deleting()).then_some(&deployment.object)
-    }
-
     /// The volumes of [`Self::claims`].
     pub(super) fn volumes(self) -> impl Iterator<Item = &'a Volume> {
         self.claims().filter_map(move |claim| volume_of(self.cache, claim?))
@@ -259,12 +219,6 @@ impl<'a> Subject<'a> {
     fn claims(self) -> impl Iterator<Item = Option<&'a Arc<Item<PersistentVolumeClaim>>>> {
         let lasting = self.pod.object.claims.iter().filter(|claim| !claim.ephemeral);
         lasting.map(move |claim| self.cache.get(self.pod.namespace(), &claim.name))
-    }
-
-    fn owner<T: Typed>(self) -> Option<&'a Item<T>> {
-        let owner = self.pod.controller()?;
-        let found = self.cache.get::<T>(self.pod.namespace(), &owner.name)?;
-        (found.uid() == owner.uid).then_some(&**found)
     }
 }
 

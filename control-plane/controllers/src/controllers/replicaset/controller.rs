@@ -11,13 +11,13 @@ use trellis_model::taints;
 use trellis_model::{AnyObject, Resource, Typed, node_loss};
 
 use super::{Input, RelatedPods};
-use crate::controllers::node::situation::Subject;
 use crate::controllers::workload::FailureBackoff;
 use crate::controllers::{counts, pods};
 use crate::reconcile::builtin::ready_status;
 use crate::reconcile::{
     Cache, Change, Context, Controller, Item, ObjectKey, Plan, PodSummary, Priority, Watch, Write, Written,
 };
+use crate::subject::{Subject, is_leaving};
 
 /// The controller of ReplicaSets.
 pub(crate) type ReplicaSetController = Replicator<ReplicaSet>;
@@ -201,7 +201,7 @@ impl RelatedPods for Siblings<'_> {
             return true;
         }
         let Some(deployment) = self.set.controller() else { return false };
-        let mut leaving = self.cache.pods_on(node).filter(|pod| pods::is_leaving(pod));
+        let mut leaving = self.cache.pods_on(node).filter(|pod| is_leaving(pod));
         leaving.any(|pod| Subject { pod, cache: self.cache }.recreated_by() == Some(&deployment.uid))
     }
 

@@ -12,10 +12,10 @@ use trellis_model::service::is_headless;
 
 use super::selection;
 use crate::controllers::node::decision::Traffic;
-use crate::controllers::node::situation::Subject;
 use crate::controllers::pods::lasting_containers;
 use crate::reconcile::builtin::node_of;
 use crate::reconcile::{Cache, Item, PodSummary};
+use crate::subject::Subject;
 
 pub(super) const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
 

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use tonic::{Request, Response, Status};
-pub use trellis_management::membership::locate;
+pub use trellis_management::locator::locate;
 use trellis_proto::peer::locator_server::Locator;
 use trellis_proto::peer::{LocateReply, LocateRequest};
 use trellis_proto::server::peer;

@@ -16,11 +16,11 @@ use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 use trellis_apiserver::auth::Caller;
 use trellis_apiserver::ops::{ApiError, Ops};
-use trellis_management::{ClusterOps, membership};
+use trellis_management::ClusterOps;
 use trellis_proto::api::cluster_server::Cluster;
 use trellis_proto::identity::Identity;
 use trellis_proto::pki::{CertificateAuthority, Key};
-use trellis_proto::server::{PeerInfo, peer};
+use trellis_proto::server::peer;
 use trellis_proto::tls::Credentials;
 use trellis_proto::{TEST_WRITE_METADATA, api, round_trips};
 use trellis_storage::backup::Source;
@@ -63,14 +63,6 @@ impl ClusterService {
     pub fn authority(&self) -> Result<CertificateAuthority, ApiError> {
         self.cluster.authority()
     }
-}
-
-/// See [`membership::refuse_replaced`].
-///
-/// # Errors
-/// PERMISSION_DENIED or UNAUTHENTICATED, and UNAVAILABLE while it cannot be known.
-pub async fn refuse_replaced(ops: &Ops, peer: Option<&PeerInfo>) -> Result<(), Status> {
-    membership::refuse_replaced(ops, peer).await.map_err(status)
 }
 
 #[trellis_grpc_service::implement]

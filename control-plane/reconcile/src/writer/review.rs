@@ -14,8 +14,8 @@ use trellis_apiserver::ops::{ApiError, Denial, Ops, Prepared};
 use trellis_model::selector::LabelSelector;
 use trellis_model::{AnyObject, Resource};
 
-use super::object::controller_of;
-use super::{Write, WriteError};
+use super::WriteError;
+use crate::{Write, controller_of};
 
 /// Writes of one transaction that are reviewed at the same time.
 const CONCURRENT_REVIEWS: usize = 32;

@@ -1,11 +1,8 @@
 //! The parser of manifests, with the limits that all files, kustomizations and charts of one command share.
 
-use std::path::Path;
-
 use serde_json::Value;
 use trellis_model::yaml::{self, Document, Reader};
 
-use super::read_file;
 use crate::error::CliError;
 
 const MAX_ALIAS_BYTES: usize = 128 << 20;
@@ -86,20 +83,6 @@ impl Budget {
             values.push(value);
         }
         Some(values)
-    }
-
-    /// The same for a regular file.
-    pub fn values_in(&mut self, file: &Path) -> Option<Vec<Value>> {
-        if self.exceeded.is_some() || !file.is_file() {
-            return None;
-        }
-        let input = read_file(file).ok()?;
-        self.values(&input.origin, &input.text)
-    }
-
-    /// The first document of a file, or null.
-    pub fn first_in(&mut self, file: &Path) -> Value {
-        self.values_in(file).into_iter().flatten().next().unwrap_or_default()
     }
 }
 

@@ -9,7 +9,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use trellis_proto::monitoring::Metrics;
 
-use crate::limits::Class;
+use super::Class;
 
 type Seconds = Counter<f64, AtomicU64>;
 type ByClass<M> = Family<[(&'static str, &'static str); 1], M>;
@@ -67,7 +67,7 @@ pub(crate) fn shed(class: Class, reason: Shed) {
     SERIES[class as usize].shed[reason as usize].inc();
 }
 
-pub(super) fn collect(metrics: &mut Metrics) {
+pub(crate) fn collect(metrics: &mut Metrics) {
     LazyLock::force(&SERIES);
     let Families { depth, busy, waited, shed } = &*FAMILIES;
     metrics.add("trellis_api_queued_requests", "Requests that wait for their turn, by class", depth.clone());

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Namespace, Node};
 pub use trellis_apiserver::queries::{is_dead, ready_status};
 
-use super::cache::Schema;
-use super::{Cache, Change, Index, Item, PodSummary};
+use super::{Cache, Change, Index, PodSummary, Schema};
+use crate::Item;
 
 const PODS_BY_NODE: Index<PodSummary> = Index::new("node", |pod| node_of(pod).map(str::to_owned).into_iter().collect());
 
