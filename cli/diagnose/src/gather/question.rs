@@ -12,12 +12,12 @@ use trellis_proto::patience::stretched;
 use crate::facts::{Facts, Question};
 
 /// One object may meet several nodes that do not answer, one after another.
-pub(super) const OBJECT_TIME_LIMIT: Duration = Duration::from_secs(90);
+pub(crate) const OBJECT_TIME_LIMIT: Duration = Duration::from_secs(90);
 /// For a question that is not essential. Its node may be down.
 const QUESTION_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Stores an answer, or ends the diagnosis.
-pub(super) type Delivery = Box<dyn FnOnce(&mut Facts) -> Result<(), Status> + Send>;
+pub(crate) type Delivery = Box<dyn FnOnce(&mut Facts) -> Result<(), Status> + Send>;
 
 /// A [`Question`] of any type.
 pub(crate) trait OpenQuestion: Send + Sync {
