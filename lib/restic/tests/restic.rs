@@ -126,14 +126,18 @@ fn begin(repository: Repository, cluster: &str, name: &str, data: &[u8]) -> io::
         "objects": 1, "pod_cidrs": [], "service_cidr": "", "certificate_lifetime_seconds": 1, "ca_certificate": cluster,
         "ca_key_sealed": "", "key_encryption_key": "", "gossip_key": ""});
     let mut upload = Upload::begin(repository, name.to_owned())?;
-    upload.divert(Part::Head(BackupHead { manifest: manifest.to_string().into(), expected_bytes: 0 }))?;
+    upload.divert(Part::Head(BackupHead {
+        manifest: manifest.to_string().into(),
+        expected_bytes: 0,
+        passes: false,
+    }))?;
     upload.divert(Part::Volume(BackupVolume { name: "pv".into(), claim: "shop/db".into(), node: "n1".into() }))?;
     assert_eq!(upload.divert(Part::VolumeData(data.to_vec().into()))?, []);
     Ok(upload)
 }
 
 fn end(state: State) -> Part {
-    Part::VolumeEnd(BackupVolumeEnd { state: state.into(), detail: String::new() })
+    Part::VolumeEnd(BackupVolumeEnd { state: state.into(), detail: String::new(), size: None })
 }
 
 fn read_volume(catalog: &Catalog, name: &str) -> io::Result<Vec<u8>> {

@@ -9,3 +9,6 @@ pub mod oidc;
 pub mod ports;
 pub mod restic;
 pub mod seaweedfs;
+
+/// A Python program that makes seeded changes of every kind to a tree. Its first lines give its arguments.
+pub const CHURN: &str = include_str!("../churn.py");

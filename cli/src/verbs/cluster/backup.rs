@@ -98,8 +98,15 @@ pub(crate) async fn run(session: Session, args: &Args) -> Result<(), CliError> {
     platform::retain_freed_buffers();
     // An incomplete backup replaces an earlier one only on request.
     let skip_unavailable = args.with_volumes() && (args.skip_unavailable || !destination.may_replace());
-    let mut request =
-        CreateBackupRequest { stale: args.stale, volumes: args.with_volumes(), skip_unavailable, room_bytes: None };
+    // A snapshot in a repository must stay an archive that tar can unpack.
+    let passes = !matches!(location, Location::Restic(..));
+    let mut request = CreateBackupRequest {
+        stale: args.stale,
+        volumes: args.with_volumes(),
+        skip_unavailable,
+        room_bytes: None,
+        passes,
+    };
     let contents = loop {
         match attempt(&session, request, &passphrase, &destination).await {
             Ok(contents) => break contents,

@@ -47,7 +47,7 @@ pub(crate) fn reason(end: &BackupVolumeEnd) -> Option<String> {
         State::Unused => "no Pod had used it yet".to_owned(),
         State::Deleted => "it was being deleted".to_owned(),
         State::Unavailable if end.detail == DOES_NOT_FIT => end.detail.clone(),
-        State::Unavailable | State::Unspecified => format!("it could not be read: {}", end.detail),
+        State::Unavailable | State::Unspecified | State::Continued => format!("it could not be read: {}", end.detail),
     })
 }
 
@@ -101,7 +101,7 @@ pub(crate) async fn warn_from_cluster(session: &Session) {
         let driver = storage::csi::source(volume).map(|source| format!("CSI driver {}", source.driver));
         let nfs = volume.spec.as_ref().and_then(|spec| spec.nfs.as_ref());
         let export = nfs.map(|source| format!("NFS export {}", storage::nfs_export(source)));
-        (id, BackupVolumeEnd { state: state.into(), detail: driver.or(export).unwrap_or_default() })
+        (id, BackupVolumeEnd { state: state.into(), detail: driver.or(export).unwrap_or_default(), size: None })
     };
     let described: Vec<_> = volumes.iter().map(describe).collect();
     if let Some(warning) = warning(described.iter().map(|(id, end)| (id, end))) {
@@ -145,7 +145,8 @@ mod tests {
             claim: claim.into(),
             node: node.into(),
         };
-        let end = |state: State, detail: &str| BackupVolumeEnd { state: state.into(), detail: detail.into() };
+        let end =
+            |state: State, detail: &str| BackupVolumeEnd { state: state.into(), detail: detail.into(), size: None };
         let volumes = [
             (id("pvc-1", "shop/db", "n1"), end(State::Included, "")),
             (id("pvc-2", "shop/logs", "n2"), end(State::Unavailable, "no answer")),

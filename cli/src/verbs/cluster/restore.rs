@@ -298,7 +298,8 @@ mod tests {
 
     /// With the data of the volume `included` on node n2, and without that of `unavailable`.
     fn backup(manifest: &Manifest, snapshot: &'static [u8]) -> Vec<u8> {
-        let head = BackupHead { manifest: serde_json::to_vec(manifest).unwrap().into(), expected_bytes: 0 };
+        let head =
+            BackupHead { manifest: serde_json::to_vec(manifest).unwrap().into(), expected_bytes: 0, passes: false };
         let mut parts = vec![Part::Head(head), Part::Snapshot(snapshot.into())];
         for (name, state) in [("included", State::Included), ("unavailable", State::Unavailable)] {
             parts.push(Part::Volume(BackupVolume {
@@ -306,7 +307,7 @@ mod tests {
                 claim: format!("shop/{name}"),
                 node: "n2".into(),
             }));
-            parts.push(Part::VolumeEnd(BackupVolumeEnd { state: state.into(), detail: String::new() }));
+            parts.push(Part::VolumeEnd(BackupVolumeEnd { state: state.into(), detail: String::new(), size: None }));
         }
         parts.push(Part::End(BackupEnd {}));
         let mut file = Vec::new();

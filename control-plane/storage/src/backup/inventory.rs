@@ -119,7 +119,7 @@ pub(super) fn identify(volume: &PersistentVolume) -> BackupVolume {
 }
 
 pub(super) fn end(state: State, detail: impl Into<String>) -> BackupVolumeEnd {
-    BackupVolumeEnd { state: state.into(), detail: detail.into() }
+    BackupVolumeEnd { state: state.into(), detail: detail.into(), size: None }
 }
 
 /// Why the volume is left out, if that is known without asking its node.

@@ -103,7 +103,7 @@ impl Omitted {
     pub fn first(self) -> Vec<OmittedVolume> {
         let volume = |OmittedEntry { name, claim, node, state, detail }| OmittedVolume {
             volume: Some(BackupVolume { name, claim, node }),
-            end: Some(BackupVolumeEnd { state, detail }),
+            end: Some(BackupVolumeEnd { state, detail, size: None }),
         };
         self.first.into_iter().map(volume).collect()
     }

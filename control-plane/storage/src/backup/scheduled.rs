@@ -425,6 +425,8 @@ impl Scheduler {
             volumes: job.with_volumes,
             skip_unavailable: job.skip_unavailable,
             room_bytes: job.room_bytes,
+            // A snapshot in a repository must stay an archive that tar can unpack.
+            passes: !matches!(job.destination, Destination::Restic { .. }),
         };
         let (sender, parts) = mpsc::channel(2);
         let (ready, is_ready) = oneshot::channel();

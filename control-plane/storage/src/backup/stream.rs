@@ -29,10 +29,13 @@ use super::Requester;
 use super::inventory::{self, Inventory};
 use super::namespace::pause;
 use super::volumes::GroupSender;
+use crate::volumes::capture::Form;
 use crate::volumes::{VolumeOps, restore};
 
 const CHUNK_BYTES: usize = 256 * 1024;
 const CONCURRENT_INSPECTIONS: usize = 8;
+/// Below it, a backup must stay readable for release 0.9.
+const PASSES_LEVEL: u32 = 10;
 
 /// Why a backup's stream ended early.
 #[derive(Debug, thiserror::Error)]
@@ -176,7 +179,8 @@ impl Source {
 
         let manifest = serde_json::to_vec(&manifest)?.into();
         let expected_bytes = inventory.expected_bytes + self.ops.store().stats().object_bytes as u64;
-        send(&out, Part::Head(BackupHead { manifest, expected_bytes })).await?;
+        let passes = request.passes && request.volumes && self.ops.store().feature_level() >= PASSES_LEVEL;
+        send(&out, Part::Head(BackupHead { manifest, expected_bytes, passes })).await?;
         let sender = out.clone();
         let send_chunk = move |data| sender.blocking_send(Part::Snapshot(data)).map_err(io::Error::other);
         let encoded = tokio::task::spawn_blocking(move || Chunks(send_chunk).send(&capture)).await;
@@ -188,7 +192,8 @@ impl Source {
         }
         let mut report = ExportReport::default();
         let skip_unavailable = request.skip_unavailable;
-        let sender = GroupSender { source: self, volume_ops: &volume_ops, skip_unavailable, out: &out };
+        let form = if passes { Form::Passes } else { Form::Archives };
+        let sender = GroupSender { source: self, volume_ops: &volume_ops, skip_unavailable, form, out: &out };
         for group in inventory.into_groups() {
             report.merge(sender.send(&group).await?);
             if restore::commits(self.ops.store()) != restores_before {

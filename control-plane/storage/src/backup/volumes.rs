@@ -14,20 +14,21 @@ use trellis_proto::export::ExportReport;
 use super::BackupError;
 use super::inventory::{self, Group};
 use super::stream::{Source, send};
-use crate::volumes::capture::{Capture, Unsupported};
+use crate::volumes::capture::{Capture, Form, Received, Unsupported};
 use crate::volumes::{VolumeError, VolumeOps};
 
 pub(super) struct GroupSender<'a> {
     pub source: &'a Source,
     pub volume_ops: &'a VolumeOps,
     pub skip_unavailable: bool,
+    pub form: Form,
     pub out: &'a mpsc::Sender<Part>,
 }
 
 impl GroupSender<'_> {
     pub async fn send(&self, group: &Group) -> Result<ExportReport, BackupError> {
         let names: Vec<String> = group.volumes().map(|id| id.name.clone()).collect();
-        match self.volume_ops.hold_for_backup(&names).await {
+        match self.volume_ops.hold_for_backup(&names, self.form).await {
             Ok(capture) => self.send_captured(group, capture).await,
             Err(Unsupported) => self.send_separately(group).await,
         }
@@ -36,6 +37,12 @@ impl GroupSender<'_> {
     async fn send_captured(&self, group: &Group, mut capture: Capture) -> Result<ExportReport, BackupError> {
         // A backup that must fail does so before it freezes anything.
         let mut left_out = self.failures(group, &mut capture)?;
+        capture.precopy().await;
+        loop {
+            left_out.extend(self.failures(group, &mut capture)?);
+            let Some(id) = capture.next_pass().await.and_then(|name| group.find(&name)) else { break };
+            self.send_piece(id, &mut capture).await?;
+        }
         capture.prepare().await;
         left_out.extend(self.failures(group, &mut capture)?);
         capture.freeze().await;
@@ -43,21 +50,31 @@ impl GroupSender<'_> {
             let next = capture.next_volume().await;
             left_out.extend(self.failures(group, &mut capture)?);
             let Some(id) = next.and_then(|name| group.find(&name)) else { break };
-            self.deliver(Part::Volume(id.clone()), capture.stall_timeout()).await?;
-            let end = loop {
-                match capture.next_chunk().await {
-                    Ok(Some(data)) => self.deliver(Part::VolumeData(data), capture.stall_timeout()).await?,
-                    Ok(None) => break inventory::end(State::Included, COPIED_WITH_GROUP),
-                    Err(cause) => break self.leave_out(id, &cause)?,
-                }
-            };
-            self.deliver(Part::VolumeEnd(end), capture.stall_timeout()).await?;
+            while self.send_piece(id, &mut capture).await? == State::Continued {}
         }
         for (id, end) in left_out {
             send(self.out, Part::Volume(id)).await?;
             send(self.out, Part::VolumeEnd(end)).await?;
         }
         Ok(capture.into_report())
+    }
+
+    /// Returns how the piece has ended.
+    async fn send_piece(&self, id: &BackupVolume, capture: &mut Capture) -> Result<State, BackupError> {
+        self.deliver(Part::Volume(id.clone()), capture.stall_timeout()).await?;
+        let end = loop {
+            match capture.next_chunk().await {
+                Ok(Received::Data(data)) => self.deliver(Part::VolumeData(data), capture.stall_timeout()).await?,
+                Ok(Received::Continued) => break inventory::end(State::Continued, ""),
+                Ok(Received::Complete(size)) => {
+                    break BackupVolumeEnd { size, ..inventory::end(State::Included, COPIED_WITH_GROUP) };
+                }
+                Err(cause) => break self.leave_out(id, &cause)?,
+            }
+        };
+        let state = end.state();
+        self.deliver(Part::VolumeEnd(end), capture.stall_timeout()).await?;
+        Ok(state)
     }
 
     /// A stalled receiver says nothing about a volume, so it fails the backup even if volumes may be skipped.

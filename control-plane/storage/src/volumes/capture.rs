@@ -3,6 +3,8 @@
 //! No node thaws a Pod until every node has frozen its own. No copy can then hold the effect of a message that another
 //! copy has not yet sent, so the volumes are as after a power cut of all nodes.
 
+mod rounds;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -18,10 +20,11 @@ use trellis_proto::api::capture_reply::Reply;
 use trellis_proto::api::capture_step::{self, Step};
 use trellis_proto::api::captured_volume::State;
 use trellis_proto::api::node_captures_client::NodeCapturesClient;
-use trellis_proto::api::{CaptureReply, CaptureStep};
+use trellis_proto::api::{CaptureReply, CaptureStep, UnpackedSize};
 use trellis_proto::export::{ExportReport, MAX_VOLUMES_PER_CAPTURE, PRECOPY_METADATA};
 use trellis_proto::patience::stretched;
 
+use self::rounds::Rounds;
 use super::{Volume, VolumeError, VolumeOps, agent, node_of, placement};
 
 /// Longer than an agent tries to freeze a container, and shorter than the others wait for the next step.
@@ -48,6 +51,36 @@ impl<E: Into<VolumeError>> From<E> for Unreadable {
 #[derive(Debug)]
 pub(crate) struct Unsupported;
 
+/// How the volumes may be sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Form {
+    Archives,
+    /// A node may still choose an archive for a volume.
+    Passes,
+}
+
+/// What comes next of the volume that was asked for.
+#[derive(Debug, PartialEq)]
+pub(crate) enum Received {
+    Data(Bytes),
+    /// The piece has ended, and the volume has more.
+    Continued,
+    /// With the size of a volume that came in passes.
+    Complete(Option<UnpackedSize>),
+}
+
+/// The piece that a node is sending.
+enum Piece {
+    Archive,
+    /// The volume is pending again after it.
+    Pass {
+        index: u32,
+        volume: Pending,
+    },
+    LastPass,
+    Preface,
+}
+
 /// One open call to an agent. Dropping it thaws that node's Pods.
 struct Call {
     node: String,
@@ -63,6 +96,7 @@ struct Call {
 struct Pending {
     name: String,
     state: State,
+    in_passes: bool,
 }
 
 /// The volumes that a capture has lost, by name.
@@ -90,6 +124,7 @@ impl Call {
         self.pending.retain(|index, pending| {
             let reported = status.volumes.get(*index as usize).cloned().unwrap_or_default();
             pending.state = reported.state();
+            pending.in_passes = reported.in_passes;
             if pending.state == State::Failed {
                 failures.insert(pending.name.clone(), Unreadable(reported.error));
             }
@@ -107,12 +142,16 @@ impl Call {
     }
 }
 
-/// See the module. Call [`Self::prepare`] and [`Self::freeze`], and then read the volumes in the order of [`Self::next_volume`].
+/// See the module. Call [`Self::precopy`], read each [`Self::next_pass`], call [`Self::prepare`] and [`Self::freeze`],
+/// and then read each [`Self::next_volume`].
 #[derive(Default)]
 pub(crate) struct Capture {
     /// Each has volumes left to send.
     waiting: Vec<Call>,
-    sending: Option<Call>,
+    sending: Option<(Call, Piece)>,
+    rounds: Rounds,
+    /// Until then, no Pod waits for the capture.
+    is_prepared: bool,
     /// The volume that was asked for last has no local copy.
     is_sending_directly: bool,
     failures: Failures,
@@ -121,7 +160,7 @@ pub(crate) struct Capture {
 
 impl VolumeOps {
     /// Keeps other transfers from volumes that have passed [`Self::admit_backup`].
-    pub(crate) async fn hold_for_backup(&self, names: &[String]) -> Result<Capture, Unsupported> {
+    pub(crate) async fn hold_for_backup(&self, names: &[String], form: Form) -> Result<Capture, Unsupported> {
         let mut capture = Capture::default();
         let mut by_node: BTreeMap<String, Vec<Volume>> = BTreeMap::new();
         let synced = self.sync().await.map_err(Unreadable::from);
@@ -136,7 +175,7 @@ impl VolumeOps {
         }
         // One node after another, so that two backups never wait for each other.
         for (node, volumes) in by_node {
-            match self.begin_capture(&node, &volumes).await {
+            match self.begin_capture(&node, &volumes, form).await {
                 Ok(mut call) => {
                     let reply = call.reply().await;
                     call.record(reply, &mut capture.failures);
@@ -153,9 +192,12 @@ impl VolumeOps {
         Ok(capture)
     }
 
-    async fn begin_capture(&self, node: &str, volumes: &[Volume]) -> Result<Call, VolumeError> {
+    async fn begin_capture(&self, node: &str, volumes: &[Volume], form: Form) -> Result<Call, VolumeError> {
         placement::check_capable(node, self.node(node).as_ref())?;
-        let hold = capture_step::Hold { volumes: volumes.iter().map(agent::json).collect::<Result<_, _>>()? };
+        let hold = capture_step::Hold {
+            volumes: volumes.iter().map(agent::json).collect::<Result<_, _>>()?,
+            passes: form == Form::Passes,
+        };
         let (steps, sent) = mpsc::channel(1);
         let _ = steps.send(CaptureStep { step: Some(Step::Hold(hold)) }).await;
         let mut client = NodeCapturesClient::new(self.agents.of_node_for_bulk(node).await?);
@@ -167,7 +209,11 @@ impl VolumeOps {
         // Without it, an agent of release 0.9 expects only one `prepare`.
         request.metadata_mut().insert(PRECOPY_METADATA, 1_u32.into());
         let response = client.capture(request).await.map_err(describe)?;
-        let pending = volumes.iter().map(|volume| Pending { name: volume.name().to_owned(), state: State::Held });
+        let pending = volumes.iter().map(|volume| Pending {
+            name: volume.name().to_owned(),
+            state: State::Held,
+            in_passes: false,
+        });
         Ok(Call {
             node: node.to_owned(),
             steps,
@@ -185,9 +231,38 @@ impl Capture {
         std::mem::take(&mut self.failures)
     }
 
-    /// Lets the nodes copy while the Pods run. Only when the slowest is done do they keep containers from starting.
-    pub async fn prepare(&mut self) {
+    /// Lets the nodes make their local copies while the Pods run.
+    pub async fn precopy(&mut self) {
         self.step_all(Step::Prepare(capture_step::Prepare {}), Duration::MAX).await;
+    }
+
+    /// Asks for the next pass over a volume whose Pods still run, and returns its name.
+    pub(crate) async fn next_pass(&mut self) -> Option<String> {
+        loop {
+            let all = self.waiting.iter().flat_map(|call| call.pending.values());
+            let in_passes = all.filter(|volume| volume.in_passes).map(|volume| volume.name.clone());
+            let name = self.rounds.next_volume(|| in_passes.collect())?;
+            // It may have failed since its round began.
+            let Some((position, index)) = self.locate(&name) else { continue };
+            let volume = self.waiting[position].pending.remove(&index)?;
+            let mut call = self.waiting.remove(position);
+            call.request(Step::Pass(capture_step::Pass { index })).await;
+            self.sending = Some((call, Piece::Pass { index, volume }));
+            return Some(name);
+        }
+    }
+
+    /// The position of a pending volume's call, and its index there.
+    fn locate(&self, name: &str) -> Option<(usize, u32)> {
+        self.waiting.iter().enumerate().find_map(|(position, call)| {
+            let (index, _) = call.pending.iter().find(|(_, volume)| volume.name == name)?;
+            Some((position, *index))
+        })
+    }
+
+    /// Keeps containers from starting on the volumes.
+    pub async fn prepare(&mut self) {
+        self.is_prepared = true;
         self.step_all(Step::Prepare(capture_step::Prepare {}), Duration::MAX).await;
     }
 
@@ -236,9 +311,10 @@ impl Capture {
             }
             self.until_one_has_copied().await;
         };
-        let call = self.sending.insert(self.waiting.remove(position));
+        let Pending { name, state, in_passes } = self.waiting[position].pending.remove(&index)?;
+        let mut call = self.waiting.remove(position);
         call.request(Step::Send(capture_step::Send { index })).await;
-        let Pending { name, state } = call.pending.remove(&index)?;
+        self.sending = Some((call, if in_passes { Piece::LastPass } else { Piece::Archive }));
         self.is_sending_directly = state != State::Copied;
         Some(name)
     }
@@ -251,19 +327,33 @@ impl Capture {
         self.end_failed_calls().await;
     }
 
-    /// The next part of the archive that [`Self::next_volume`] asked for, or `None` once it is complete.
-    pub(crate) async fn next_chunk(&mut self) -> Result<Option<Bytes>, Unreadable> {
+    /// The next part of what [`Self::next_pass`] or [`Self::next_volume`] asked for.
+    pub(crate) async fn next_chunk(&mut self) -> Result<Received, Unreadable> {
         let others_are_frozen = self.waiting.iter().any(|call| call.find(State::Frozen).is_some());
         let limit = if others_are_frozen { stretched(STALL_TIMEOUT) } else { Duration::MAX };
-        let mut call = self.sending.take().ok_or(VolumeError::Truncated)?;
+        let (mut call, piece) = self.sending.take().ok_or(VolumeError::Truncated)?;
         let reply = timeout(limit, call.reply()).await;
         let silent = || Unreadable(format!("node {} made no progress for {} s", call.node, limit.as_secs()));
         let outcome = match reply.unwrap_or_else(|_| Err(silent())) {
-            Ok(Reply::Chunk(chunk)) if chunk.end.is_none() => {
-                self.sending = Some(call);
-                return Ok(Some(chunk.data));
-            }
-            Ok(Reply::Chunk(_)) => Ok(None),
+            Ok(Reply::Chunk(chunk)) => match (chunk.end, piece) {
+                (None, piece) => {
+                    self.sending = Some((call, piece));
+                    return Ok(Received::Data(chunk.data));
+                }
+                (Some(_), Piece::LastPass) => {
+                    self.sending = Some((call, Piece::Preface));
+                    return Ok(Received::Continued);
+                }
+                (Some(end), Piece::Pass { index, volume }) => {
+                    self.rounds.count(end.archive_bytes);
+                    call.pending.insert(index, volume);
+                    Ok(Received::Continued)
+                }
+                (Some(end), Piece::Preface) => {
+                    Ok(Received::Complete(Some(UnpackedSize { bytes: end.archive_bytes, inodes: end.entries })))
+                }
+                (Some(_), Piece::Archive) => Ok(Received::Complete(None)),
+            },
             Ok(Reply::Error(error)) => Err(Unreadable(error)),
             broken => {
                 let cause = broken.err().unwrap_or_else(|| VolumeError::Truncated.into());
@@ -288,8 +378,9 @@ impl Capture {
     /// How long the capture may wait for whoever takes the archives.
     pub(crate) fn stall_timeout(&self) -> Duration {
         let is_held = |call: &Call| call.is_copying || call.find(State::Frozen).or(call.find(State::Held)).is_some();
-        let holds_pods = self.is_sending_directly || self.waiting.iter().chain(&self.sending).any(is_held);
-        if holds_pods { STALL_TIMEOUT } else { COPY_STALL_TIMEOUT }
+        let sending = self.sending.as_ref().map(|(call, _)| call);
+        let holds_pods = self.is_sending_directly || self.waiting.iter().chain(sending).any(is_held);
+        if self.is_prepared && holds_pods { STALL_TIMEOUT } else { COPY_STALL_TIMEOUT }
     }
 
     pub(crate) fn into_report(self) -> ExportReport {

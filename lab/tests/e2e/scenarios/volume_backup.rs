@@ -3,6 +3,7 @@
 mod instant;
 mod lost_machine;
 mod operation;
+mod passes;
 mod room;
 mod safeguards;
 mod under_load;
@@ -10,8 +11,10 @@ mod under_load;
 use std::{
     collections::BTreeMap,
     fs,
+    io::Read as _,
     net::SocketAddr,
     path::{Path, PathBuf},
+    process::{Child, Output, Stdio},
 };
 
 use serde_json::{Value, json};
@@ -31,6 +34,8 @@ pub const SCENARIOS: &[Scenario] = &[
     Scenario::new("a_backup_leaves_a_quarter_of_the_disk_free", room::quarter).long(),
     Scenario::new("a_backup_shows_replicas_at_one_instant", instant::with_local_copies),
     Scenario::new("a_backup_without_room_shows_one_instant_and_always_thaws", instant::without_room).long(),
+    Scenario::new("a_backup_restores_the_tree_at_the_freeze_despite_power_cuts", passes::seeded_changes).long(),
+    Scenario::new("a_volume_that_fills_its_disk_is_backed_up_while_its_pod_runs", passes::full_disk).long(),
     Scenario::new("twenty_backups_and_a_move_under_load_are_consistent", under_load::backups_and_moves).long(),
     Scenario::new("a_backup_never_leaves_a_volume_out_silently", left_out).long(),
     Scenario::new("a_backup_replaces_newer_volume_data_only_when_confirmed", same_cluster).long(),
@@ -79,6 +84,33 @@ fn backup_file(cluster: &Cluster) -> PathBuf {
 /// `trellis cluster VERB FILE FLAGS`.
 fn with_file(cluster: &Cluster, verb: &str, file: &Path, flags: &[&str]) -> Ran {
     run(cluster.trellis_command(&["cluster", verb]).arg(file).args(flags).envs([PASSPHRASE]), LIMIT * 3)
+}
+
+/// A backup to standard output, which goes only as far as it is read.
+struct StalledBackup {
+    process: Child,
+    written: Vec<u8>,
+}
+
+impl StalledBackup {
+    fn start(cluster: &Cluster, flags: &[&str]) -> Self {
+        let mut command = cluster.trellis_command(&["cluster", "backup", "-", "--volumes"]);
+        command.args(flags).envs([PASSPHRASE]).stdout(Stdio::piped()).stderr(Stdio::piped());
+        Self { process: command.spawn().unwrap(), written: Vec::new() }
+    }
+
+    #[track_caller]
+    fn advance(mut self, bytes: u64) -> Self {
+        let read = self.process.stdout.as_mut().unwrap().take(bytes).read_to_end(&mut self.written).unwrap();
+        assert!(read as u64 == bytes, "{:?}", self.process.wait_with_output());
+        self
+    }
+
+    fn finish(self, file: &Path) -> Ran {
+        let Output { status, stdout, stderr } = self.process.wait_with_output().unwrap();
+        fs::write(file, [self.written, stdout].concat()).unwrap();
+        Ran { code: status.code().unwrap(), stdout: String::new(), stderr: String::from_utf8(stderr).unwrap() }
+    }
 }
 
 fn restore_on_member(cluster: &Cluster, flags: &[&str]) -> Ran {

@@ -1,23 +1,33 @@
-//! SHA-256 on a thread of its own. Without processor support it takes longer than encrypting and writing together.
+//! The checksum at the end of a file.
 
 use std::io;
 use std::sync::mpsc::{self, SyncSender};
 
 use ring::digest::{Context, Digest, SHA256};
 
+use super::{CHECKSUM_BYTES, MAGIC_WITH_CRC};
+
 /// At most 4 MiB: a record takes two.
 const MAX_QUEUED: usize = 32;
 
-enum Request {
+pub(super) enum Request {
     Update(Vec<u8>),
     Finish(SyncSender<Digest>),
 }
 
-/// Dropping it ends the thread.
-pub(super) struct Checksum(SyncSender<Request>);
+pub(super) enum Checksum {
+    Crc32(crc32fast::Hasher),
+    /// On a thread of its own, which ends when this is dropped. Without processor support it takes longer than
+    /// encrypting and writing together.
+    Sha256(SyncSender<Request>),
+}
 
 impl Checksum {
-    pub fn start() -> io::Result<Self> {
+    /// Of the kind that a file with this header has. The header is not added.
+    pub fn start(header: &[u8]) -> io::Result<Self> {
+        if header.starts_with(MAGIC_WITH_CRC) {
+            return Ok(Self::Crc32(crc32fast::Hasher::new()));
+        }
         let (requests, queue) = mpsc::sync_channel(MAX_QUEUED);
         std::thread::Builder::new().name("checksum".into()).spawn(move || {
             let mut context = Context::new(&SHA256);
@@ -31,17 +41,28 @@ impl Checksum {
                 }
             }
         })?;
-        Ok(Self(requests))
+        Ok(Self::Sha256(requests))
     }
 
-    pub fn update(&self, bytes: Vec<u8>) -> io::Result<()> {
-        self.0.send(Request::Update(bytes)).map_err(|_| stopped())
+    pub fn update(&mut self, bytes: &[u8]) -> io::Result<()> {
+        match self {
+            Self::Crc32(hasher) => hasher.update(bytes),
+            Self::Sha256(requests) => requests.send(Request::Update(bytes.to_vec())).map_err(|_| stopped())?,
+        }
+        Ok(())
     }
 
-    pub fn finish(self) -> io::Result<Digest> {
-        let (reply, digest) = mpsc::sync_channel(1);
-        self.0.send(Request::Finish(reply)).map_err(|_| stopped())?;
-        digest.recv().map_err(|_| stopped())
+    pub fn finish(self) -> io::Result<[u8; CHECKSUM_BYTES]> {
+        let mut checksum = [0; CHECKSUM_BYTES];
+        match self {
+            Self::Crc32(hasher) => checksum[..size_of::<u32>()].copy_from_slice(&hasher.finalize().to_le_bytes()),
+            Self::Sha256(requests) => {
+                let (reply, digest) = mpsc::sync_channel(1);
+                requests.send(Request::Finish(reply)).map_err(|_| stopped())?;
+                checksum.copy_from_slice(digest.recv().map_err(|_| stopped())?.as_ref());
+            }
+        }
+        Ok(checksum)
     }
 }
 

@@ -1,9 +1,9 @@
 //! The backup file, which the CLI and scheduled backups write.
 //!
 //! ```text
-//! file    = header manifest snapshot* END [volume* END] SHA-256(all before)
-//! header  = "TRLBACK" version:u8 memory_kib:u32le passes:u32le salt[32]
-//! volume  = BackupVolume data* END BackupVolumeEnd
+//! file    = header manifest snapshot* END [piece* END] checksum(all before)[32]
+//! header  = magic[7] version:u8 memory_kib:u32le passes:u32le salt[32]
+//! piece   = BackupVolume data* END BackupVolumeEnd
 //! ```
 //! Everything between the header and the checksum is a record, `length:u32le XChaCha20-Poly1305 envelope`, and END is an
 //! empty one. Argon2id derives the key from the passphrase. Each record is authenticated with the header and its
@@ -12,9 +12,15 @@
 //!
 //! A file without volume data has version 1. Readers that predate the list of volumes stop after the snapshot, so they
 //! open it. A file with volume data has version 2, which they refuse instead of restoring a part of it.
+//! In both, the magic is "TRLBACK", the checksum is SHA-256, and a volume is one piece with a tar archive.
+//!
+//! In version 3 a volume may have several [`pieces`], and the checksum is a CRC-32, padded with zeros: the records are
+//! authenticated anyway, and SHA-256 takes longer than encrypting them. Its magic is "TRLSAVE", because earlier readers
+//! would call a file with their magic and another checksum damaged.
 
 mod checksum;
 mod partial;
+mod pieces;
 mod read;
 #[cfg(test)]
 mod tests;
@@ -38,8 +44,10 @@ pub use write::Writer;
 pub const PASSPHRASE_BYTES: RangeInclusive<usize> = 8..=1024;
 
 const MAGIC: &[u8; 7] = b"TRLBACK";
+const MAGIC_WITH_CRC: &[u8; 7] = b"TRLSAVE";
 const VERSION_WITHOUT_VOLUMES: u8 = 1;
 const VERSION_WITH_VOLUMES: u8 = 2;
+const VERSION_WITH_PASSES: u8 = 3;
 const HEADER_BYTES: usize = 48;
 const CHECKSUM_BYTES: usize = 32;
 const PLAINTEXT_BYTES: usize = 256 * 1024;
@@ -103,9 +111,10 @@ pub struct Volume {
     pub id: BackupVolume,
     /// Whether the data is included, or why not.
     pub end: BackupVolumeEnd,
-    /// The size of its archive.
+    /// The size of its archive or its passes.
     pub bytes: u64,
-    data: Position,
+    /// Where the data of each piece begins, in the order of reading.
+    pieces: Vec<Position>,
 }
 
 /// The `detail` of an included volume that shows the same instant as the rest of its backup group.

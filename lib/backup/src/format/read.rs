@@ -2,16 +2,16 @@ use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::sync::Arc;
 
 use prost::Message;
-use ring::digest::{Context, Digest, SHA256};
 use trellis_proto::passphrase::variants;
 use trellis_proto::pki::{self, PkiError};
 use trellis_proto::recovery::{self, Manifest};
 use zeroize::Zeroizing;
 
 use super::checksum::Checksum;
+use super::pieces::Catalog;
 use super::{
-    CHECKSUM_BYTES, Cipher, Contents, Error, HEADER_BYTES, MAGIC, MAX_RECORD_BYTES, Position, VERSION_WITH_VOLUMES,
-    VERSION_WITHOUT_VOLUMES, Volume,
+    CHECKSUM_BYTES, Cipher, Contents, Error, HEADER_BYTES, MAGIC, MAGIC_WITH_CRC, MAX_RECORD_BYTES, Position,
+    VERSION_WITH_PASSES, VERSION_WITH_VOLUMES, VERSION_WITHOUT_VOLUMES, Volume,
 };
 
 /// A file that begins like a backup.
@@ -28,15 +28,17 @@ impl<R: Read + Seek> Unverified<R> {
         input.rewind()?;
         let mut start = Vec::new();
         input.by_ref().take(HEADER_BYTES as u64).read_to_end(&mut start)?;
-        if !start.starts_with(MAGIC) {
-            return Err(Error::NotABackup);
-        }
+        let known_versions: &[u8] = match start.first_chunk::<7>() {
+            Some(magic) if magic == MAGIC => &[VERSION_WITHOUT_VOLUMES, VERSION_WITH_VOLUMES],
+            Some(magic) if magic == MAGIC_WITH_CRC => &[VERSION_WITH_PASSES],
+            _ => return Err(Error::NotABackup),
+        };
         let covered = length.checked_sub(CHECKSUM_BYTES as u64).filter(|covered| *covered >= HEADER_BYTES as u64);
         let (Ok(header), Some(checksum_offset)) = (<[u8; HEADER_BYTES]>::try_from(start), covered) else {
             return Err(Error::Damaged("the file is truncated".into()));
         };
-        if ![VERSION_WITHOUT_VOLUMES, VERSION_WITH_VOLUMES].contains(&header[7]) {
-            verify_checksum(&mut input, checksum_offset)?;
+        if !known_versions.contains(&header[7]) {
+            verify_checksum(&mut input, &header, checksum_offset)?;
             return Err(Error::Format(header[7].into()));
         }
         Ok(Self { input, header, checksum_offset })
@@ -49,7 +51,7 @@ impl<R: Read + Seek> Unverified<R> {
         let mut result = self.authenticate(passphrase);
         if !matches!(result, Ok(_) | Err(Error::Io(_))) {
             // Damage can look like a wrong passphrase.
-            verify_checksum(&mut self.input, self.checksum_offset)?;
+            verify_checksum(&mut self.input, &self.header, self.checksum_offset)?;
         }
         for variant in variants(passphrase).iter().skip(1) {
             if matches!(result, Err(Error::WrongPassphrase)) {
@@ -62,8 +64,8 @@ impl<R: Read + Seek> Unverified<R> {
 
     fn authenticate(&mut self, passphrase: &[u8]) -> Result<(Contents, Arc<Cipher>), Error> {
         let cipher = Arc::new(Cipher::new(self.header, passphrase)?);
-        let checksum = Checksum::start()?;
-        checksum.update(self.header.to_vec())?;
+        let mut checksum = Checksum::start(&self.header)?;
+        checksum.update(&self.header)?;
         self.input.seek(SeekFrom::Start(Position::FIRST.offset))?;
         let records = self.input.by_ref().take(self.checksum_offset - Position::FIRST.offset);
         let mut reader = Reader { input: Checksummed { input: records, checksum }, cipher, position: Position::FIRST };
@@ -73,7 +75,7 @@ impl<R: Read + Seek> Unverified<R> {
             return Err(Error::Format(manifest.version));
         }
         reader.copy_data(&mut io::sink())?;
-        let lists_volumes = self.header[7] == VERSION_WITH_VOLUMES || reader.position.offset < self.checksum_offset;
+        let lists_volumes = self.header[7] != VERSION_WITHOUT_VOLUMES || reader.position.offset < self.checksum_offset;
         let volumes = if lists_volumes { Some(reader.volumes()?) } else { None };
         // A later release may append records.
         io::copy(&mut reader.input, &mut io::sink())?;
@@ -91,27 +93,27 @@ struct Checksummed<R> {
 impl<R: Read> Read for Checksummed<R> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         let length = self.input.read(out)?;
-        self.checksum.update(out[..length].to_vec())?;
+        self.checksum.update(&out[..length])?;
         Ok(length)
     }
 }
 
-fn verify_checksum(input: &mut (impl Read + Seek), checksum_offset: u64) -> Result<(), Error> {
+fn verify_checksum(input: &mut (impl Read + Seek), header: &[u8], checksum_offset: u64) -> Result<(), Error> {
     input.rewind()?;
-    let mut checksum = Context::new(&SHA256);
+    let mut checksum = Checksum::start(header)?;
     let mut buffer = vec![0; MAX_RECORD_BYTES];
     for offset in (0..checksum_offset).step_by(MAX_RECORD_BYTES) {
         let piece = &mut buffer[..(checksum_offset - offset).min(MAX_RECORD_BYTES as u64) as usize];
         input.read_exact(piece)?;
-        checksum.update(piece);
+        checksum.update(piece)?;
     }
-    expect_checksum(input, &checksum.finish())
+    expect_checksum(input, &checksum.finish()?)
 }
 
-fn expect_checksum(input: &mut impl Read, computed: &Digest) -> Result<(), Error> {
+fn expect_checksum(input: &mut impl Read, computed: &[u8; CHECKSUM_BYTES]) -> Result<(), Error> {
     let mut stored = [0; CHECKSUM_BYTES];
     input.read_exact(&mut stored)?;
-    if computed.as_ref() != stored {
+    if *computed != stored {
         return Err(Error::Damaged("its checksum does not match, so the file is truncated or corrupt".into()));
     }
     Ok(())
@@ -126,7 +128,7 @@ impl<R: Read + Seek> Intact<R> {
     /// Reads the whole file.
     pub fn check(input: R) -> Result<Self, Error> {
         let mut file = Unverified::open(input)?;
-        verify_checksum(&mut file.input, file.checksum_offset)?;
+        verify_checksum(&mut file.input, &file.header, file.checksum_offset)?;
         Ok(Self { file })
     }
 
@@ -143,9 +145,10 @@ pub struct Reader<R> {
     position: Position,
 }
 
-/// The decrypted archive of one volume.
+/// The decrypted archive or passes of one volume.
 pub struct VolumeData<R> {
     reader: Reader<R>,
+    later_pieces: std::vec::IntoIter<Position>,
     record: Vec<u8>,
     consumed: usize,
     ended: bool,
@@ -153,10 +156,15 @@ pub struct VolumeData<R> {
 
 impl<R: Read + Seek> Read for VolumeData<R> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        if self.consumed == self.record.len() && !self.ended {
+        while self.consumed == self.record.len() && !self.ended {
             self.record = self.reader.record().map_err(io::Error::other)?;
             self.consumed = 0;
-            self.ended = self.record.is_empty();
+            if self.record.is_empty() {
+                match self.later_pieces.next() {
+                    Some(position) => self.reader.seek(position)?,
+                    None => self.ended = true,
+                }
+            }
         }
         let length = (&self.record[self.consumed..]).read(out)?;
         self.consumed += length;
@@ -177,14 +185,16 @@ impl<R: Read + Seek> Reader<R> {
         let mut reader = Reader { input, cipher: Arc::clone(&self.cipher), position: Position::FIRST };
         reader.seek(Position::FIRST)?;
         reader.record()?;
-        Ok(VolumeData { reader, record: Vec::new(), consumed: 0, ended: false })
+        Ok(VolumeData { reader, later_pieces: Vec::new().into_iter(), record: Vec::new(), consumed: 0, ended: false })
     }
 
     /// Reads a volume's archive from `input`, which is the same file opened again.
     pub fn volume_data<I: Read + Seek>(&self, input: I, volume: &Volume) -> Result<VolumeData<I>, Error> {
-        let mut reader = Reader { input, cipher: Arc::clone(&self.cipher), position: volume.data };
-        reader.seek(volume.data)?;
-        Ok(VolumeData { reader, record: Vec::new(), consumed: 0, ended: false })
+        let mut later_pieces = volume.pieces.clone().into_iter();
+        let position = later_pieces.next().ok_or(Error::Incomplete)?;
+        let mut reader = Reader { input, cipher: Arc::clone(&self.cipher), position };
+        reader.seek(position)?;
+        Ok(VolumeData { reader, later_pieces, record: Vec::new(), consumed: 0, ended: false })
     }
 
     fn seek(&mut self, position: Position) -> io::Result<()> {
@@ -208,16 +218,16 @@ impl<R: Read> Reader<R> {
     }
 
     fn volumes(&mut self) -> Result<Vec<Volume>, Error> {
-        let mut volumes = Vec::new();
+        let mut catalog = Catalog::default();
         loop {
             let id = self.record()?;
             if id.is_empty() {
-                return Ok(volumes);
+                return catalog.finish().ok_or_else(|| Error::Damaged("a volume lacks its last piece".into()));
             }
             let data = self.position;
             let bytes = self.copy_data(&mut io::sink())?;
             let end = self.record()?;
-            volumes.push(Volume { id: decode(&id)?, end: decode(&end)?, bytes, data });
+            catalog.add(decode(&id)?, decode(&end)?, bytes, data);
         }
     }
 

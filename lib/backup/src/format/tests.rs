@@ -16,7 +16,7 @@ fn head() -> Part {
     let manifest = serde_json::json!({"version": 1, "release": "0.1.0", "cluster_name": "home", "unix_seconds": 1,
         "revision": 7, "objects": 3, "pod_cidrs": [], "service_cidr": "", "certificate_lifetime_seconds": 1,
         "ca_certificate": "", "ca_key_sealed": "", "key_encryption_key": "the-cluster-key", "gossip_key": ""});
-    Part::Head(BackupHead { manifest: manifest.to_string().into(), expected_bytes: 0 })
+    Part::Head(BackupHead { manifest: manifest.to_string().into(), expected_bytes: 0, passes: false })
 }
 
 fn snapshot(data: &[u8]) -> Part {
@@ -27,7 +27,7 @@ fn volume(name: &str, data: &[u8], state: State) -> [Part; 3] {
     [
         Part::Volume(BackupVolume { name: name.into(), claim: format!("shop/{name}"), node: "n1".into() }),
         Part::VolumeData(Bytes::copy_from_slice(data)),
-        Part::VolumeEnd(BackupVolumeEnd { state: state.into(), detail: String::new() }),
+        Part::VolumeEnd(BackupVolumeEnd { state: state.into(), detail: String::new(), size: None }),
     ]
 }
 
@@ -196,7 +196,7 @@ fn several_volumes_of_a_namespace_that_lack_the_mark_may_show_different_instants
         let mut parts = vec![head(), snapshot(b"objects")];
         for &(claim, state, detail) in volumes {
             parts.push(Part::Volume(BackupVolume { name: "pv".into(), claim: claim.into(), node: "n1".into() }));
-            parts.push(Part::VolumeEnd(BackupVolumeEnd { state: state.into(), detail: detail.into() }));
+            parts.push(Part::VolumeEnd(BackupVolumeEnd { state: state.into(), detail: detail.into(), size: None }));
         }
         parts.push(Part::End(BackupEnd {}));
         let mut report = trellis_proto::export::ExportReport::default();
@@ -210,4 +210,60 @@ fn several_volumes_of_a_namespace_that_lack_the_mark_may_show_different_instants
     assert!(
         unsynchronized(&[marked("a/db-0"), marked("a/db-1"), unmarked("a/x"), ("a/y", State::Static, "")]).is_empty()
     );
+}
+
+/// Two volumes in passes, of which one fails after its first.
+fn stream_with_passes() -> Vec<Part> {
+    let Part::Head(old) = head() else { unreachable!() };
+    let parts = [
+        &[Part::Head(BackupHead { passes: true, ..old }), snapshot(b"objects")][..],
+        &volume("db", b" first", State::Continued),
+        &volume("lost", b"half", State::Continued),
+        &volume("db", b"", State::Continued),
+        &volume("db", b" last", State::Continued),
+        &volume("db", b"preface", State::Included),
+        &volume("lost", b"", State::Unavailable),
+        &[Part::End(BackupEnd {})],
+    ];
+    parts.concat()
+}
+
+#[test]
+fn the_pieces_of_a_volume_are_read_as_one_stream_with_the_last_first() {
+    let (file, written) = write(true, &stream_with_passes()).unwrap();
+    assert_eq!(&file[..8], b"TRLSAVE\x03");
+    let (contents, reader) = Intact::check(Cursor::new(&file)).unwrap().unlock(PASSPHRASE).unwrap();
+    assert_eq!(contents.volumes, written.volumes);
+    let [db, lost] = &contents.volumes.unwrap()[..] else { panic!("expected two volumes") };
+    assert!(db.is_included() && !lost.is_included());
+    let mut data = String::new();
+    reader.volume_data(Cursor::new(&file), db).unwrap().read_to_string(&mut data).unwrap();
+    assert_eq!(data, "preface first last");
+    assert_eq!(db.bytes, data.len() as u64);
+    assert!(matches!(read(&file, b"wrong horse"), Err(Error::WrongPassphrase)));
+}
+
+#[test]
+fn pieces_need_version_3_and_a_last_one() {
+    let mut unannounced = stream_with_passes();
+    unannounced[0] = head();
+    let mut unfinished = stream_with_passes();
+    let end = unfinished.len() - 1;
+    unfinished.drain(end - 3..end);
+    for parts in [unannounced, unfinished] {
+        assert!(matches!(write(true, &parts), Err(Error::Incomplete)));
+    }
+}
+
+#[test]
+fn damage_to_version_3_is_found_without_the_passphrase() {
+    let (file, _) = write(true, &stream_with_passes()).unwrap();
+    for at in 0..file.len() {
+        let mut changed = file.clone();
+        changed[at] ^= 1;
+        for bad in [&changed[..], &file[..at]] {
+            let refused = Intact::check(Cursor::new(bad)).err();
+            assert!(matches!(refused, Some(Error::Damaged(_) | Error::NotABackup)), "byte {at}: {refused:?}");
+        }
+    }
 }

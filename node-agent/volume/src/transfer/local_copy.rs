@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::archive::{ArchiveError, Pass, Size, Spool};
+use super::archive::{self, ArchiveError, Pass, Size, Spool};
 use super::context::Context;
 use super::error::blocking;
 use super::space;
@@ -21,6 +21,8 @@ const YIELD_BYTES: u64 = 64 << 20;
 const CHECK_PERIOD: Duration = Duration::from_millis(100);
 /// The usual size of an entry's headers, rounded up.
 const ENTRY_BYTES: u64 = 2048;
+/// The reflinks of more entries would keep Pods frozen for longer than a last pass usually does.
+const MAX_REFLINKED_ENTRIES: u64 = 10_000;
 
 pub(super) struct LocalCopy {
     pub spool: Spool,
@@ -87,7 +89,17 @@ impl LocalCopy {
     }
 }
 
-fn check(ctx: &Context, directory: &Path, is_cancelled: &dyn Fn() -> bool) -> io::Result<()> {
+/// Whether a copy of `root` takes almost no room and no time, however large the files that change.
+pub(super) fn is_nearly_free(ctx: &Context, root: &Path, own_disk: &Path) -> bool {
+    let can_reflink = |size| Plan::default().place(ctx, root, size, own_disk).is_some_and(|copy| copy.uses_reflinks);
+    if !can_reflink(Size::default()) {
+        return false;
+    }
+    archive::measure(root).is_ok_and(|size| size.entries <= MAX_REFLINKED_ENTRIES && can_reflink(size))
+}
+
+/// Fails unless a copy in `directory` may grow by a few MiB.
+pub(super) fn check(ctx: &Context, directory: &Path, is_cancelled: &dyn Fn() -> bool) -> io::Result<()> {
     if is_cancelled() {
         return Err(io::ErrorKind::BrokenPipe.into());
     }

@@ -30,16 +30,17 @@ pub(super) async fn send(
     out: Sender<VolumeChunk>,
 ) -> Result<(), TransferError> {
     let _volume = ctx.gate.lock([Key::volume(&volume.object)].into()).await?;
-    let (location, receiver) = (volume.location.clone(), out.clone());
-    let is_cancelled = Box::new(move || receiver.is_closed());
-    let begin = move || Ok((location.open_pinned()?, delta::Sender::new(location.layout(), is_cancelled)?));
+    let location = volume.location.clone();
+    let begin = move || Ok((location.open_pinned()?, delta::Sender::for_move(location.layout())?));
     // Mounted again, a size-limited volume could get another device number, and all its files would count as new.
     let (_pin, mut sender) = blocking(begin).await?;
     while !is_last {
         let (ctx, volume) = (Arc::clone(&ctx), volume.clone());
         let precopy = move |chunks: &Sender<VolumeChunk>| {
             let (contents, mut writer) = (volume.location.contents()?, ChunkWriter::new(volume.name(), chunks));
-            sender.precopy(&Pass::begin(&contents.root, &freeze::processes(&ctx, &volume)?), &mut writer)?;
+            sender.precopy(&Pass::begin(&contents.root, &freeze::processes(&ctx, &volume)?), &mut writer, &|| {
+                chunks.is_closed()
+            })?;
             Ok((sender, writer.finish(Summary::default())?))
         };
         let end;
@@ -56,7 +57,7 @@ pub(super) async fn send(
     let finish = move |chunks: &Sender<VolumeChunk>| {
         begin_departure(&ctx, std::slice::from_ref(&volume))?;
         let (contents, mut writer) = (volume.location.contents()?, ChunkWriter::new(volume.name(), chunks));
-        let summary = sender.finish(&contents.root, &mut writer)?;
+        let summary = sender.finish(&contents.root, &mut writer, &|| chunks.is_closed())?;
         Ok(writer.finish(summary)?)
     };
     let end = relay(finish, &out, PASS_TIMEOUT, std::future::pending()).await?;

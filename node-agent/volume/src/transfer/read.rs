@@ -36,6 +36,13 @@ pub(super) enum Users {
     Refuse,
 }
 
+/// How the volumes of a capture may be sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Form {
+    Archives,
+    Passes,
+}
+
 /// Fails as soon as one of the volumes does.
 pub(super) async fn read(
     ctx: Arc<Context>,
@@ -87,21 +94,35 @@ pub(super) fn begin_departure(ctx: &Context, volumes: &[Volume]) -> Result<(), T
 pub(super) async fn read_in_steps(
     ctx: Arc<Context>,
     volumes: Vec<Volume>,
+    form: Form,
     mut steps: impl Stream<Item = Result<CaptureStep, Status>> + Unpin,
     out: Sender<CaptureReply>,
 ) -> Result<ExportReport, TransferError> {
     const OUT_OF_ORDER: TransferError = TransferError::BadRequest("the steps of the capture are out of order");
     let reply = |reply| chunks::send(&out, CaptureReply { reply: Some(reply) }, STALL_TIMEOUT);
     let mut capture = Capture::hold(ctx, volumes).await;
+    if form == Form::Passes {
+        capture.allow_passes();
+    }
 
     reply(Reply::Status(capture.status())).await?;
     let Some(Step::Prepare(_)) = next(&mut capture, &mut steps, TURN_TIMEOUT).await? else { return Err(OUT_OF_ORDER) };
     capture.precopy(&out).await?;
     let finished = Instant::now();
     reply(Reply::Status(capture.status())).await?;
-    let Some(Step::Prepare(_)) = next(&mut capture, &mut steps, PASS_TIMEOUT).await? else {
-        return Err(OUT_OF_ORDER);
-    };
+    loop {
+        let index = match next(&mut capture, &mut steps, PASS_TIMEOUT).await? {
+            Some(Step::Pass(pass)) => pass.index as usize,
+            Some(Step::Prepare(_)) => break,
+            Some(_) => return Err(OUT_OF_ORDER),
+            None => return Ok(capture.report()),
+        };
+        match capture.send_pass(index, &out).await {
+            Ok(()) => {}
+            Err(error) if error.ends_call() => return Err(error),
+            Err(error) => reply(Reply::Error(error.to_string())).await?,
+        }
+    }
     if finished.elapsed() >= CATCH_UP_AFTER {
         capture.pass(&out).await?;
     }

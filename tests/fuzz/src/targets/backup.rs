@@ -46,11 +46,11 @@ fn write<'a>(lines: impl Iterator<Item = &'a [u8]>) -> Result<(Vec<u8>, Data), E
     for (verb, rest) in lines.filter_map(<[u8]>::split_first) {
         let text = String::from_utf8_lossy(rest).into_owned();
         writer.append(match verb {
-            b'h' => Part::Head(BackupHead { manifest: MANIFEST.into(), expected_bytes: 0 }),
+            b'h' => Part::Head(BackupHead { manifest: MANIFEST.into(), expected_bytes: 0, passes: false }),
             b's' => Part::Snapshot(rest.to_vec().into()),
             b'v' => Part::Volume(BackupVolume { name: text.clone(), ..BackupVolume::default() }),
             b'd' => Part::VolumeData(rest.to_vec().into()),
-            b'e' => Part::VolumeEnd(BackupVolumeEnd { state: rest.len() as i32, detail: text.clone() }),
+            b'e' => Part::VolumeEnd(BackupVolumeEnd { state: rest.len() as i32, detail: text.clone(), size: None }),
             b'.' => Part::End(BackupEnd {}),
             _ => continue,
         })?;

@@ -94,7 +94,7 @@ async fn placements(session: &Session, archives: &Archives<'_>, args: &Args) -> 
     Ok(candidates.into_iter().map(place).collect())
 }
 
-/// Fails if a node lacks the room to stage its volumes. Reads each of their archives once.
+/// Fails if a node lacks the room to stage its volumes. Reads those that are tar archives once.
 pub(crate) async fn check_space(
     session: &Session,
     archives: &Archives<'_>,
@@ -102,8 +102,13 @@ pub(crate) async fn check_space(
 ) -> Result<(), CliError> {
     let mut request = CheckSpaceRequest::default();
     for Placement { archive, volume, node } in placements {
-        let data = archives.open(*archive)?;
-        let footprint = output::at_the_readers_pace(|| footprint(data)).map_err(archives.source.location().about())?;
+        let footprint = match archives.volumes[*archive].end.size {
+            Some(size) => VolumeFootprint { bytes: size.bytes, inodes: size.inodes, ..VolumeFootprint::default() },
+            None => {
+                let data = archives.open(*archive)?;
+                output::at_the_readers_pace(|| footprint(data)).map_err(archives.source.location().about())?
+            }
+        };
         request.volumes.push(VolumeFootprint { name: volume.clone(), node: node.clone(), ..footprint });
     }
     if request.volumes.is_empty() {

@@ -124,7 +124,7 @@ fn stream(exports: &[Export]) -> Input {
     let manifest = json!({"version": 1, "release": env!("CARGO_PKG_VERSION"), "cluster_name": "home", "unix_seconds": 1,
         "revision": 1, "objects": 1, "pod_cidrs": [], "service_cidr": "", "certificate_lifetime_seconds": 1,
         "ca_certificate": "CA", "ca_key_sealed": "", "key_encryption_key": "", "gossip_key": ""});
-    let head = BackupHead { manifest: manifest.to_string().into(), expected_bytes: 0 };
+    let head = BackupHead { manifest: manifest.to_string().into(), expected_bytes: 0, passes: false };
     let mut all = vec![Part::Head(head), Part::Snapshot("objects".into())];
     for Export { name, data, state } in exports {
         all.push(Part::Volume(BackupVolume {
@@ -133,7 +133,7 @@ fn stream(exports: &[Export]) -> Input {
             node: "n1".into(),
         }));
         all.extend(data.chunks(256 << 10).map(|chunk| Part::VolumeData(chunk.to_vec().into())));
-        all.push(Part::VolumeEnd(BackupVolumeEnd { state: (*state).into(), detail: String::new() }));
+        all.push(Part::VolumeEnd(BackupVolumeEnd { state: (*state).into(), detail: String::new(), size: None }));
     }
     all.push(Part::End(BackupEnd {}));
     let (sender, parts) = mpsc::channel(all.len());

@@ -1,8 +1,5 @@
 //! A backup shows the volumes of a Namespace at one instant, on whichever nodes they are.
 
-use std::io::Read as _;
-use std::process::{Child, Output, Stdio};
-
 use super::*;
 
 /// Each Pod, its node and its peer.
@@ -10,6 +7,9 @@ const REPLICAS: [[&str; 3]; 2] = [["a", "n2", "b"], ["b", "n3", "a"]];
 const VOLUMES: &str = "/var/lib/trellis/node-agent/persistent-volumes";
 /// More than all buffers between a node and the backup's reader hold.
 const BALLAST_BYTES: u64 = 30_000_000;
+/// Leaves too little for a local copy, but causes no disk pressure.
+const RESERVE: &str =
+    "rm -f reserved; sync -f .; fallocate -l $(($(df -m --output=avail . | tail -1) - 200))M reserved";
 
 /// Two Pods that count up in a file, and keep the last count that they have seen of the other.
 struct Replicas(Cluster);
@@ -58,21 +58,20 @@ impl Replicas {
         }
     }
 
-    /// Returns a backup that is stalled in its first volume, and what it has written so far.
-    fn stalled_backup(&self, flags: &[&str]) -> (Child, Vec<u8>) {
+    /// Returns a backup that is stalled in the first pass over its second volume.
+    fn stalled_backup(&self, flags: &[&str]) -> StalledBackup {
         self.wait_until_both_see_progress();
-        let mut command = self.0.trellis_command(&["cluster", "backup", "-", "--volumes"]);
-        command.args(flags).envs([PASSPHRASE]).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let (mut child, mut head) = (command.spawn().unwrap(), vec![0; 2 << 20]);
-        let read = child.stdout.as_mut().unwrap().read_exact(&mut head);
-        assert!(read.is_ok(), "{:?}", child.wait_with_output());
-        (child, head)
+        self.run_in_volumes(&format!("truncate -s {BALLAST_BYTES} ballast"));
+        StalledBackup::start(&self.0, flags).advance(BALLAST_BYTES + (2 << 20))
     }
 
-    fn finish(&self, (child, head): (Child, Vec<u8>)) -> Ran {
-        let Output { status, stdout, stderr } = child.wait_with_output().unwrap();
-        fs::write(self.file(), [head, stdout].concat()).unwrap();
-        Ran { code: status.code().unwrap(), stdout: String::new(), stderr: String::from_utf8(stderr).unwrap() }
+    #[track_caller]
+    fn run_in_volumes(&self, script: &str) {
+        assert!(REPLICAS.iter().all(|[_, node, _]| self.succeeds_in_volume(node, script)), "{script}");
+    }
+
+    fn finish(&self, backup: StalledBackup) -> Ran {
+        backup.finish(&self.file())
     }
 
     fn file(&self) -> PathBuf {
@@ -115,13 +114,15 @@ pub(super) fn without_room(_: &mut Cluster) -> Outcome {
     replicas.wait_until_both_see_progress();
     let frozen_backup = |flags| {
         let backup = replicas.stalled_backup(flags);
+        // These changes are left to the last passes, and the backup stalls in the first of those.
+        replicas.run_in_volumes(&format!("head -c {BALLAST_BYTES} /dev/zero >>ballast"));
+        let backup = backup.advance(BALLAST_BYTES);
         assert!(REPLICAS.iter().all(|[_, node, _]| !replicas.grows(node, "count")), "a Pod is not frozen");
         backup
     };
-    let reserve = |command| REPLICAS.iter().all(|[_, node, _]| replicas.succeeds_in_volume(node, command));
-    assert!(reserve("fallocate -l 450M reserved"));
+    replicas.run_in_volumes(RESERVE);
 
-    let (mut killed, _) = frozen_backup(&[]);
+    let mut killed = frozen_backup(&[]).process;
     let late = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "late"}, "spec": {
         "terminationGracePeriodSeconds": 0, "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "b"}}],
         "containers": [{"name": "main", "image": "busybox", "imagePullPolicy": "Never", "command": ["sleep", "3600"],
@@ -147,11 +148,11 @@ pub(super) fn without_room(_: &mut Cluster) -> Outcome {
 
     let complete = replicas.finish(frozen_backup(&[]));
     assert_says(&complete, 0, &["node n2 had no room", "node n3 had no room", "and 2 volumes"]);
-    assert!(reserve("rm reserved"));
+    replicas.run_in_volumes("rm reserved");
     assert!(!replicas.one_is_ahead_after_a_restore());
 
     // A frozen Pod thaws for its grace period, and only its volume is left out.
-    assert!(reserve("rm -f reserved; fallocate -l 450M reserved"));
+    replicas.run_in_volumes(&format!("truncate -s {BALLAST_BYTES} ballast; {RESERVE}"));
     let interrupted = frozen_backup(&["--skip-unavailable"]);
     replicas.0.trellis(&["delete", "pod", "b"]).ok();
     let named = ["and 1 volume ", "default/b", "Pod default/b is stopping a container"];

@@ -16,7 +16,7 @@ use rustix::fs::{OFlags, Stat};
 
 use super::entry::Extent;
 use super::scan::{Inode, extents};
-use super::walk::{Node, walk};
+use super::walk::{Node, Visitor, walk};
 use super::{ArchiveError, file_error};
 
 /// A newer ctime proves nothing: the next write could get the same one.
@@ -117,11 +117,16 @@ impl<'a> Pass<'a> {
         &self,
         visit: &mut dyn FnMut(&Found<'_>) -> Result<(), ArchiveError>,
     ) -> Result<bool, ArchiveError> {
-        let mut visit_failed = false;
-        let walked = walk(self.root, &mut |node| {
+        self.visit_nodes(&mut |node| {
             let Ok(Some(found)) = Found::open(node) else { return Ok(()) };
-            visit(&found).inspect_err(|_| visit_failed = true)
-        });
+            visit(&found)
+        })
+    }
+
+    /// Like [`Self::visit`], but visits every name and opens none.
+    pub(super) fn visit_nodes(&self, visit: &mut Visitor<'_>) -> Result<bool, ArchiveError> {
+        let mut visit_failed = false;
+        let walked = walk(self.root, &mut |node| visit(node).inspect_err(|_| visit_failed = true));
         match walked {
             Err(error) if visit_failed => Err(error),
             walked => Ok(walked.is_ok()),

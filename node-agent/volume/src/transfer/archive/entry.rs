@@ -6,7 +6,7 @@ use rustix::fs::Timespec;
 use tar::{EntryType, Header};
 use trellis_image::sharing::append_pax_record as record;
 
-use super::{BLOCK_BYTES, FORMAT_NAME, LAYOUT_LABEL, padding};
+use super::{BLOCK_BYTES, FORMAT_NAME, LAYOUT_LABEL, PASSES_FORMAT_NAME, padding};
 use crate::layout::Layout;
 
 pub(super) const XATTR_PREFIX: &[u8] = b"SCHILY.xattr.";
@@ -135,13 +135,22 @@ impl Metadata {
 
 /// The start of every archive.
 pub(super) fn format_header(layout: Option<Layout>) -> Vec<u8> {
+    global_header(FORMAT_NAME, layout)
+}
+
+/// The start of stored passes. It takes two blocks.
+pub(super) fn passes_header(layout: Option<Layout>) -> Vec<u8> {
+    global_header(PASSES_FORMAT_NAME, layout)
+}
+
+fn global_header(name: &str, layout: Option<Layout>) -> Vec<u8> {
     let mut records = Vec::new();
     let mut comment = "A Trellis volume".to_owned();
     if let Some(layout) = layout {
         comment = format!("{comment}{LAYOUT_LABEL}{}", serde_json::json!(layout));
     }
     record(&mut records, b"comment", comment.as_bytes());
-    extension(EntryType::XGlobalHeader, FORMAT_NAME, &records)
+    extension(EntryType::XGlobalHeader, name, &records)
 }
 
 fn extension(entry_type: EntryType, name: &str, records: &[u8]) -> Vec<u8> {

@@ -12,6 +12,7 @@
 
 mod changes;
 pub(crate) mod delta;
+mod detect;
 mod digest;
 mod entry;
 mod pack;
@@ -27,17 +28,19 @@ mod walk;
 use std::io;
 
 pub(crate) use changes::{Pass, SETTLE_TIME};
+pub use detect::unpack;
 pub use pack::pack;
 pub(crate) use pack::{Size, digest_tree, measure, pack_empty};
 pub use parse::peek_layout;
 pub(crate) use spool::Spool;
-pub use unpack::unpack;
 
 const BLOCK_BYTES: usize = 512;
 /// File contents are read and written in pieces of this size.
 const BUFFER_BYTES: usize = 256 << 10;
 /// The name of the first header, which also states the format version.
 const FORMAT_NAME: &str = "trellis-volume-1";
+/// The same for [`delta`]'s stored passes, which are no tar archive after that header.
+const PASSES_FORMAT_NAME: &str = "trellis-volume-2";
 const FORMAT_PREFIX: &str = "trellis-volume-";
 /// Precedes a size-limited volume's layout in the first header's comment. tar would warn about a record of its own.
 const LAYOUT_LABEL: &str = "; ext4 layout: ";

@@ -259,7 +259,7 @@ pub fn peek_layout(mut input: impl Read) -> Result<(Option<Layout>, impl Read), 
 }
 
 fn stated_layout(head: &[u8]) -> Option<Layout> {
-    let text = std::str::from_utf8(head).ok()?.strip_prefix(FORMAT_NAME)?;
+    let text = std::str::from_utf8(head).ok()?.strip_prefix(FORMAT_PREFIX)?;
     let (_, rest) = text.split_once(LAYOUT_LABEL)?;
     serde_json::from_str(rest.lines().next()?).ok()
 }
@@ -335,7 +335,7 @@ fn parse_time(text: &[u8]) -> Option<Timespec> {
 }
 
 /// A relative path without `.` or empty components.
-fn normalize(name: &[u8]) -> Result<Vec<u8>, ArchiveError> {
+pub(super) fn normalize(name: &[u8]) -> Result<Vec<u8>, ArchiveError> {
     let parts: Vec<&[u8]> = name.split(|byte| *byte == b'/').filter(|part| !matches!(*part, b"" | b".")).collect();
     if name.starts_with(b"/") || parts.contains(&&b".."[..]) {
         return Err(refused(name, "its path leaves the volume"));

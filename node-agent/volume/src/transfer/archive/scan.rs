@@ -61,7 +61,7 @@ pub(super) fn scan(root: &Path, contents: Contents, visit: &mut Visitor<'_>) -> 
         let entry = node.entry()?;
         let inode = (node.stat.st_dev, node.stat.st_ino);
         let first_path = table.visit(inode, node)?;
-        let has_more_names = table.inodes.contains_key(&inode);
+        let has_more_names = table.has_more_names(inode);
         let mut item = Item { checksum: digest::of_metadata(&entry), inode, has_more_names, ..Item::default() };
         let mut file = None;
         item.header = if let Some(first_path) = first_path {
@@ -83,7 +83,7 @@ pub(super) fn scan(root: &Path, contents: Contents, visit: &mut Visitor<'_>) -> 
 
 /// The inodes with names that are still to come.
 #[derive(Default)]
-struct LinkTable {
+pub(super) struct LinkTable {
     inodes: HashMap<Inode, Linked>,
     bytes: usize,
 }
@@ -94,8 +94,12 @@ struct Linked {
 }
 
 impl LinkTable {
+    pub fn has_more_names(&self, inode: Inode) -> bool {
+        self.inodes.contains_key(&inode)
+    }
+
     /// Returns the inode's first path, unless this is it.
-    fn visit(&mut self, inode: Inode, node: &Node<'_>) -> Result<Option<Vec<u8>>, ArchiveError> {
+    pub fn visit(&mut self, inode: Inode, node: &Node<'_>) -> Result<Option<Vec<u8>>, ArchiveError> {
         if let Some(linked) = self.inodes.get_mut(&inode) {
             let first_path = linked.first_path.clone();
             linked.remaining -= 1;

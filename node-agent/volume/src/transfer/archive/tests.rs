@@ -1,6 +1,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod passes;
+mod stored;
 
 use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};

@@ -60,10 +60,7 @@ pub(super) fn unpack_listing(
         if parsed.extents == [REFERENCE] {
             let mut id = [0; size_of::<u64>()];
             parser.read(&mut id)?;
-            let (directory, name) = split(path)?;
-            tree.enter(directory)?;
-            let parent = tree.current().directory.as_fd();
-            pool.move_out(u64::from_le_bytes(id), parent, name).map_err(file_error("create", path))?;
+            tree.adopt(pool, u64::from_le_bytes(id), path)?;
         } else if tree.create(&parsed)?.is_some() {
             return Err(refused(path, "it does not refer to a file that was sent"));
         }
@@ -92,14 +89,21 @@ impl Level {
 }
 
 /// The directories from the root to the current entry.
-struct Tree {
+pub(super) struct Tree {
     root: Level,
     below: Vec<Level>,
     tally: Tally,
 }
 
 impl Tree {
-    fn open_root(root: &Path, tally: Tally) -> Result<Self, ArchiveError> {
+    /// Moves a file from `pool` to `path`.
+    pub fn adopt(&mut self, pool: &Pool, id: u64, path: &[u8]) -> Result<(), ArchiveError> {
+        let (directory, name) = split(path)?;
+        self.enter(directory)?;
+        pool.move_out(id, self.current().directory.as_fd(), name).map_err(file_error("create", path))
+    }
+
+    pub fn open_root(root: &Path, tally: Tally) -> Result<Self, ArchiveError> {
         Ok(Self { root: Level::new(Vec::new(), open_root(root)?), below: Vec::new(), tally })
     }
 
@@ -125,7 +129,7 @@ impl Tree {
     }
 
     /// Returns the file if the entry is a regular one.
-    fn create(&mut self, parsed: &Parsed) -> Result<Option<File>, ArchiveError> {
+    pub fn create(&mut self, parsed: &Parsed) -> Result<Option<File>, ArchiveError> {
         let (path, kind) = (&parsed.entry.path[..], &parsed.entry.kind);
         if *kind == Kind::Directory {
             return self.enter(path).map(|()| None);
@@ -159,7 +163,7 @@ impl Tree {
     }
 
     /// Sets the metadata of the entry that was just created.
-    fn complete(&mut self, parsed: Parsed) -> Result<(), ArchiveError> {
+    pub fn complete(&mut self, parsed: Parsed) -> Result<(), ArchiveError> {
         let entry = parsed.entry;
         if entry.kind == Kind::Directory {
             self.current().entry = Some(entry);
@@ -175,7 +179,7 @@ impl Tree {
     }
 
     /// The same for a regular file that is still open. `contents` is the digest of what was written to it.
-    fn complete_file(&mut self, entry: &Entry, file: &File, contents: u64) -> Result<(), ArchiveError> {
+    pub fn complete_file(&mut self, entry: &Entry, file: &File, contents: u64) -> Result<(), ArchiveError> {
         apply_to_open(file.as_fd(), &entry.metadata).map_err(file_error("set the metadata of", &entry.path))?;
         let (_, name) = split(&entry.path)?;
         let parent = self.below.last().unwrap_or(&self.root).directory.as_fd();
@@ -188,7 +192,7 @@ impl Tree {
     }
 
     /// One `syncfs` is much faster than an `fsync` for each file.
-    fn close(mut self) -> Result<Summary, ArchiveError> {
+    pub fn close(mut self) -> Result<Summary, ArchiveError> {
         self.enter(b"")?;
         self.root.finish(&mut self.tally)?;
         rustix::fs::syncfs(&self.root.directory).map_err(file_error("sync", b""))?;

@@ -139,6 +139,13 @@ impl<'a> Node<'a> {
 
     /// Never returns a [`Kind::HardLink`].
     pub fn entry(&self) -> Result<Entry, ArchiveError> {
+        let mut entry = self.entry_without_xattrs()?;
+        entry.metadata.xattrs = self.xattrs()?;
+        Ok(entry)
+    }
+
+    /// Listing the attributes takes longer than all the rest.
+    pub fn entry_without_xattrs(&self) -> Result<Entry, ArchiveError> {
         let stat = &self.stat;
         let (major, minor) = (rustix::fs::major(stat.st_rdev), rustix::fs::minor(stat.st_rdev));
         let kind = match FileType::from_raw_mode(stat.st_mode) {
@@ -152,7 +159,7 @@ impl<'a> Node<'a> {
             FileType::CharacterDevice => Kind::Device { block: false, major, minor },
             _ => Kind::File { size: u64::try_from(stat.st_size).unwrap_or(0) },
         };
-        let metadata = Metadata { xattrs: self.xattrs()?, ..metadata_of(stat) };
+        let metadata = metadata_of(stat);
         Ok(Entry { path: self.path.to_vec(), kind, metadata })
     }
 

@@ -1,6 +1,7 @@
 //! One volume of a capture. Volumes share their Pods and locks, so a Pod thaws when its last volume is dropped.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Instant;
 
@@ -9,6 +10,7 @@ use trellis_model::storage;
 use trellis_proto::api::VolumeChunk;
 use trellis_proto::export::ExportReport;
 
+use super::streamed::{Kept, Streamed};
 use crate::departure;
 use crate::layout::Layout;
 use crate::store::{Contents, Store};
@@ -18,7 +20,7 @@ use crate::transfer::context::Context;
 use crate::transfer::error::TransferError;
 use crate::transfer::freeze::{self, Frozen};
 use crate::transfer::gate::Lock;
-use crate::transfer::local_copy::{LocalCopy, Plan};
+use crate::transfer::local_copy::{self, LocalCopy, Plan};
 use crate::transfer::volume::{User, Volume};
 
 /// The report of a capture, to which each Pod adds itself when it thaws.
@@ -91,18 +93,20 @@ pub(super) struct Held {
     pub contents: Option<Contents>,
     pub size: archive::Size,
     needs_copy: bool,
+    pub may_stream: bool,
     // Dropped in this order: the Pods thaw first, and deleting a copy takes long.
     pods: Vec<Arc<HeldPod>>,
     locks: Vec<Arc<Lock>>,
     /// Not complete yet.
     pub copy: Option<LocalCopy>,
+    /// Takes the place of `copy`.
+    pub streamed: Option<Streamed>,
 }
 
 /// A volume's contents at the time of the freeze.
-pub(super) struct Copied {
-    name: String,
-    layout: Option<Layout>,
-    pub copy: LocalCopy,
+pub(super) enum Copied {
+    Tree { name: String, layout: Option<Layout>, copy: LocalCopy },
+    LastPass { name: String, kept: Kept },
 }
 
 pub(super) enum CopyOutcome {
@@ -113,7 +117,17 @@ pub(super) enum CopyOutcome {
 impl Held {
     pub fn new(volume: Volume, lock: Arc<Lock>) -> Self {
         let size = archive::Size::default();
-        Self { volume, contents: None, size, needs_copy: false, pods: Vec::new(), locks: vec![lock], copy: None }
+        Self {
+            volume,
+            contents: None,
+            size,
+            needs_copy: false,
+            may_stream: false,
+            pods: Vec::new(),
+            locks: vec![lock],
+            copy: None,
+            streamed: None,
+        }
     }
 
     pub fn hold_pods(&mut self, claim: Option<Arc<Lock>>, pods: Vec<Arc<HeldPod>>) {
@@ -137,7 +151,17 @@ impl Held {
             return Ok(());
         }
         let contents = self.contents.insert(location.contents()?);
-        self.needs_copy = self.copy.is_none() && !self.volume.users(ctx)?.is_empty();
+        if self.copy.is_some() || self.streamed.is_some() {
+            self.needs_copy = false;
+            return Ok(());
+        }
+        self.needs_copy = !self.volume.users(ctx)?.is_empty();
+        if self.may_stream
+            && !(self.needs_copy && local_copy::is_nearly_free(ctx, &contents.root, location.file_system()))
+        {
+            self.streamed = Some(Streamed::new()?);
+            self.needs_copy = false;
+        }
         if self.needs_copy {
             // The Pods are still running and can make this fail. The copy checks its space as it grows, too.
             self.size = archive::measure(&contents.root).unwrap_or_default();
@@ -166,6 +190,14 @@ impl Held {
         }
     }
 
+    /// Returns the chunk that ends the pass.
+    pub fn send_pass(&mut self, ctx: &Context, chunks: &Sender<VolumeChunk>) -> Result<VolumeChunk, TransferError> {
+        let (Some(streamed), Some(contents)) = (&mut self.streamed, &self.contents) else {
+            return Err(TransferError::BadRequest("the volume is not sent in passes"));
+        };
+        streamed.send_pass(ctx, &self.volume, &contents.root, chunks)
+    }
+
     pub fn freeze(&self, ctx: &Arc<Context>, report: &SharedReport) -> Result<(), TransferError> {
         self.pods.iter().try_for_each(|pod| pod.freeze(ctx, report))
     }
@@ -179,6 +211,14 @@ impl Held {
         ctx: &Context,
         is_cancelled: &dyn Fn() -> bool,
     ) -> Result<CopyOutcome, TransferError> {
+        let name = self.volume.name().to_owned();
+        if let (Some(streamed), Some(contents)) = (&self.streamed, &self.contents) {
+            let Some(kept) = streamed.keep_last_pass(ctx, &self.volume, &contents.root, is_cancelled)? else {
+                return Ok(CopyOutcome::NoRoom(self));
+            };
+            self.check_still_frozen()?;
+            return Ok(CopyOutcome::Copied(Box::new(Copied::LastPass { name, kept })));
+        }
         let (Some(copy), Some(contents)) = (&mut self.copy, &self.contents) else {
             return Ok(CopyOutcome::NoRoom(self));
         };
@@ -192,12 +232,17 @@ impl Held {
         }
         self.check_still_frozen()?;
         let Some(copy) = self.copy.take() else { return Ok(CopyOutcome::NoRoom(self)) };
-        let (name, layout) = (self.volume.name().to_owned(), self.volume.location.layout());
-        Ok(CopyOutcome::Copied(Box::new(Copied { name, layout, copy })))
+        let layout = self.volume.location.layout();
+        Ok(CopyOutcome::Copied(Box::new(Copied::Tree { name, layout, copy })))
     }
 
     /// Returns the chunk that ends the archive.
     pub fn send(&self, chunks: &Sender<VolumeChunk>) -> Result<VolumeChunk, TransferError> {
+        if let (Some(streamed), Some(contents)) = (&self.streamed, &self.contents) {
+            let end = streamed.send_last_pass(&self.volume, &contents.root, chunks)?;
+            self.check_still_frozen()?;
+            return Ok(end);
+        }
         let mut writer = ChunkWriter::new(self.volume.name(), chunks);
         let summary = match &self.contents {
             Some(contents) => archive::pack(&contents.root, self.volume.location.layout(), &mut writer)?,
@@ -209,10 +254,23 @@ impl Held {
 }
 
 impl Copied {
+    /// On the disk that it takes room of.
+    pub fn directory(&self) -> Option<&PathBuf> {
+        match self {
+            Self::Tree { copy, .. } => Some(&copy.directory),
+            Self::LastPass { kept, .. } => kept.backlog.directory(),
+        }
+    }
+
     /// Returns the chunk that ends the archive.
     pub fn send(self, chunks: &Sender<VolumeChunk>) -> Result<VolumeChunk, TransferError> {
-        let mut writer = ChunkWriter::new(&self.name, chunks);
-        let summary = self.copy.spool.pack(self.layout, &mut writer)?;
-        Ok(writer.finish(summary)?)
+        match self {
+            Self::Tree { name, layout, copy } => {
+                let mut writer = ChunkWriter::new(&name, chunks);
+                let summary = copy.spool.pack(layout, &mut writer)?;
+                Ok(writer.finish(summary)?)
+            }
+            Self::LastPass { name, kept } => kept.send(&name, chunks),
+        }
     }
 }

@@ -1,13 +1,15 @@
 //! Reads several volumes as of one instant: all their Pods are frozen before any of them thaws.
 //!
 //! ```text
-//! hold -> precopy -> hold_pods -> prepare -> freeze -> copy -> send each volume
+//! hold -> precopy -> send passes -> hold_pods -> prepare -> freeze -> copy -> send each volume
 //! ```
 //!
 //! A Pod thaws once each of its volumes has a local copy, has been sent, or has failed.
 
+mod backlog;
 mod held;
 mod precopy;
+mod streamed;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -49,10 +51,18 @@ impl Entry {
         if let Self::Held(held) = self { Some(held) } else { None }
     }
 
+    fn is_in_passes(&self) -> bool {
+        match self {
+            Self::Held(held) => held.streamed.is_some(),
+            Self::Copied(copied) => matches!(**copied, Copied::LastPass { .. }),
+            Self::Failed(_) | Self::Taken => false,
+        }
+    }
+
     fn copy_directory(&self) -> Option<&PathBuf> {
         match self {
             Self::Held(held) => Some(&held.copy.as_ref()?.directory),
-            Self::Copied(copied) => Some(&copied.copy.directory),
+            Self::Copied(copied) => copied.directory(),
             Self::Failed(_) | Self::Taken => None,
         }
     }
@@ -137,7 +147,9 @@ impl Capture {
     /// Completes the planned copies. Nothing is sent on `out`, but closing it ends the work.
     pub async fn copy(&mut self, out: &Sender<impl Message>) -> Result<(), TransferError> {
         for index in self.smallest_first() {
-            let Some(held) = self.take_with_copy(index) else { continue };
+            let Some(held) = self.take_if(index, |held| held.copy.is_some() || held.streamed.is_some()) else {
+                continue;
+            };
             let (ctx, stopping) = (Arc::clone(&self.ctx), until_one_stops(Arc::clone(&self.ctx), held.users()));
             let work = move |chunks: &Sender<VolumeChunk>| held.copy_locally(&ctx, &|| chunks.is_closed());
             self.entries[index] = match self.supervise(relay(work, out, STALL_TIMEOUT, stopping)).await {
@@ -151,9 +163,9 @@ impl Capture {
         Ok(())
     }
 
-    fn take_with_copy(&mut self, index: usize) -> Option<Box<Held>> {
+    fn take_if(&mut self, index: usize, is_wanted: fn(&Held) -> bool) -> Option<Box<Held>> {
         match std::mem::take(&mut self.entries[index]) {
-            Entry::Held(held) if held.copy.is_some() => Some(held),
+            Entry::Held(held) if is_wanted(&held) => Some(held),
             other => {
                 self.entries[index] = other;
                 None
@@ -202,7 +214,7 @@ impl Capture {
                 self.supervise(relay(move |chunks| held.send(chunks), out, stall_timeout, stopping)).await?
             }
             Entry::Copied(copied) => {
-                let directories = BTreeSet::from([copied.copy.directory.clone()]);
+                let directories: BTreeSet<PathBuf> = copied.directory().cloned().into_iter().collect();
                 let crowded = async { TransferError::CopyEvicted(until_space_is_needed(&ctx, directories).await) };
                 self.supervise(relay(move |chunks| copied.send(chunks), out, stall_timeout, crowded)).await?
             }
@@ -263,7 +275,7 @@ impl Capture {
                 Entry::Failed(error) => (State::Failed, error.to_string()),
                 Entry::Taken => (State::Failed, "it was already sent".to_owned()),
             };
-            CapturedVolume { state: state.into(), error }
+            CapturedVolume { state: state.into(), error, in_passes: entry.is_in_passes() }
         };
         CaptureStatus { volumes: self.entries.iter().map(describe).collect() }
     }

@@ -13,7 +13,7 @@ use crate::transfer::error::TransferError;
 
 const MAX_PASSES: usize = 4;
 /// Frozen Pods hardly notice if this much is read again.
-const SMALL_PASS_BYTES: u64 = 64 << 20;
+pub(super) const SMALL_PASS_BYTES: u64 = 64 << 20;
 
 impl Capture {
     /// Repeats passes for as long as that shortens the freeze. Nothing is sent on `out`, but closing it ends the work.
@@ -39,7 +39,7 @@ impl Capture {
     pub(crate) async fn pass(&mut self, out: &Sender<impl Message>) -> Result<u64, TransferError> {
         let mut total = 0;
         for index in self.smallest_first() {
-            let Some(mut held) = self.take_with_copy(index) else { continue };
+            let Some(mut held) = self.take_if(index, |held| held.copy.is_some()) else { continue };
             let ctx = Arc::clone(&self.ctx);
             let work = move |chunks: &Sender<VolumeChunk>| Ok((held.precopy(&ctx, &|| chunks.is_closed())?, held));
             self.entries[index] = match self.supervise(relay(work, out, STALL_TIMEOUT, std::future::pending())).await {

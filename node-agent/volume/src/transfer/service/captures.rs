@@ -12,7 +12,7 @@ use trellis_proto::api::{CaptureReply, CaptureStep};
 use trellis_proto::export::{MAX_VOLUMES_PER_CAPTURE, PRECOPY_METADATA};
 
 use super::Service;
-use crate::transfer::read;
+use crate::transfer::read::{self, Form};
 
 #[tonic::async_trait]
 impl NodeCaptures for Service {
@@ -28,7 +28,8 @@ impl NodeCaptures for Service {
         }
         let volumes = hold.volumes.iter().map(|json| self.decode(json)).collect::<Result<Vec<_>, _>>()?;
         let (out, replies) = mpsc::channel(2);
-        let work = read::read_in_steps(Arc::clone(&self.ctx), volumes, steps, out);
+        let form = if hold.passes { Form::Passes } else { Form::Archives };
+        let work = read::read_in_steps(Arc::clone(&self.ctx), volumes, form, steps, out);
         let result = self.start("read the volumes of a backup".to_owned(), work)?;
         let trailers = stream::once(async { Err(result.await?.to_trailers()) });
         let mut response = Response::new(ReceiverStream::new(replies).map(Ok).chain(trailers).boxed());

@@ -73,7 +73,7 @@ fn fill_pool(input: &mut dyn Read, pool: &Pool, synced: &dyn Fn()) -> Result<Has
                 writeback.wait_for_sync().map_err(file_error("sync", b""))?;
                 return Ok(files);
             }
-            Frame::Begin { .. } | Frame::Hole(_) | Frame::Data(_) => return Err(BAD_FRAME),
+            _ => return Err(BAD_FRAME),
         }
         frame = Frame::read(input)?;
     }

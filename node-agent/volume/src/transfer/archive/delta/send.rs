@@ -1,27 +1,24 @@
 //! The source's side. It remembers a fingerprint of each block that it has sent, and needs no disk space.
 
+mod last_pass;
+
 use std::collections::HashMap;
-use std::io::{self, Write};
-use std::os::unix::fs::FileExt as _;
+use std::io::Write;
 use std::path::Path;
 
-use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, Tag, UnboundKey};
-use ring::error::Unspecified;
-use trellis_proto::pki::Key;
-
-use super::Frame;
+pub(crate) use self::last_pass::Preface;
+use super::blocks::{Block, Differ, Target};
+use super::{Frame, MAX_PREFACE_FRAMES};
 use crate::layout::Layout;
 use crate::transfer::archive::changes::{FILE_OVERHEAD_BYTES, Found, MAX_TABLE_BYTES, Pass, Stamp};
-use crate::transfer::archive::entry::{Extent, format_header};
+use crate::transfer::archive::entry::format_header;
 use crate::transfer::archive::pack::{Reference, pack_listing};
 use crate::transfer::archive::scan::{Inode, pieces};
-use crate::transfer::archive::walk::walk;
-use crate::transfer::archive::{ArchiveError, BUFFER_BYTES, Summary, digest, file_error, over_limit, shown};
+use crate::transfer::archive::walk::{Node, walk};
+use crate::transfer::archive::{ArchiveError, BUFFER_BYTES, Summary, over_limit, shown};
 
-struct Block {
-    extent: Extent,
-    fingerprint: Tag,
-}
+/// Opening a file takes about as long as reading this much.
+const OPEN_COST_BYTES: u64 = 32 << 10;
 
 /// What the target has of a file.
 struct Sent {
@@ -29,48 +26,124 @@ struct Sent {
     /// `None` if only the fingerprints can tell whether the file has changed.
     stamp: Option<Stamp>,
     blocks: Vec<Block>,
+    /// The target once had data where it now has none.
+    has_lost_blocks: bool,
+    /// As of the stamp.
+    may_have_xattrs: bool,
 }
 
-/// It cannot be used after an error.
+impl Sent {
+    fn new(id: u64) -> Self {
+        let reference = Reference { id, digest: 0 };
+        Self { reference, stamp: None, blocks: Vec::new(), has_lost_blocks: false, may_have_xattrs: true }
+    }
+
+    fn bytes(&self) -> u64 {
+        self.blocks.iter().map(|block| block.extent.bytes).sum()
+    }
+
+    /// Whether the file is unchanged, as far as that can be told without opening it. A write that was in progress may
+    /// have filled a hole since.
+    fn is_current(&self, node: &Node<'_>) -> bool {
+        let stamp = Stamp::of(&node.stat);
+        self.stamp == Some(stamp) && self.bytes() == stamp.size
+    }
+
+    fn matches(&self, found: &Found<'_>) -> bool {
+        let sent = self.blocks.iter().map(|block| block.extent);
+        self.stamp == Some(found.stamp) && pieces(&found.extents, BUFFER_BYTES as u64).eq(sent)
+    }
+}
+
+/// The memory that a file takes in the table.
+fn table_bytes(blocks: usize) -> usize {
+    FILE_OVERHEAD_BYTES + blocks * size_of::<Block>()
+}
+
+enum Purpose {
+    /// With the header, until the first pass has sent it.
+    Move(Option<Vec<u8>>),
+    /// With the numbers of the files that were removed.
+    Backup(Vec<u64>),
+}
+
+/// It cannot be used after an error, except one of [`Self::last_pass`].
 pub(crate) struct Sender {
-    /// Until the first pass has sent it.
-    header: Option<Vec<u8>>,
+    purpose: Purpose,
     /// Those that the current pass has visited.
     files: HashMap<Inode, Sent>,
     unseen: HashMap<Inode, Sent>,
     table_bytes: usize,
+    max_table_bytes: usize,
     last_id: u64,
-    key: LessSafeKey,
-    is_cancelled: Box<dyn Fn() -> bool + Send>,
+    work_bytes: u64,
+    differ: Differ,
 }
 
 impl Sender {
-    pub fn new(layout: Option<Layout>, is_cancelled: Box<dyn Fn() -> bool + Send>) -> Result<Self, ArchiveError> {
-        let key = UnboundKey::new(&CHACHA20_POLY1305, Key::generate().as_bytes()).map_err(fingerprint_error)?;
+    /// It ends with [`Self::finish`].
+    pub fn for_move(layout: Option<Layout>) -> Result<Self, ArchiveError> {
+        Self::new(Purpose::Move(Some(format_header(layout))))
+    }
+
+    /// It ends with [`Self::last_pass`], which also sends the files that were too many to remember.
+    pub fn for_backup() -> Result<Self, ArchiveError> {
+        Self::new(Purpose::Backup(Vec::new()))
+    }
+
+    fn new(purpose: Purpose) -> Result<Self, ArchiveError> {
         Ok(Self {
-            header: Some(format_header(layout)),
+            purpose,
             files: HashMap::new(),
             unseen: HashMap::new(),
             table_bytes: 0,
+            max_table_bytes: MAX_TABLE_BYTES,
             last_id: 0,
-            key: LessSafeKey::new(key),
-            is_cancelled,
+            work_bytes: 0,
+            differ: Differ::new()?,
         })
     }
 
+    #[cfg(test)]
+    pub fn limit_table(&mut self, bytes: usize) {
+        self.max_table_bytes = bytes;
+    }
+
+    /// The work of the latest pass, as bytes read.
+    pub fn work_bytes(&self) -> u64 {
+        self.work_bytes
+    }
+
+    /// The work of the next pass if nothing changes.
+    pub fn unsettled_bytes(&self) -> u64 {
+        self.files.values().filter(|sent| sent.stamp.is_none()).map(|sent| OPEN_COST_BYTES + sent.bytes()).sum()
+    }
+
     /// Sends what has changed in a tree that is in use.
-    pub fn precopy(&mut self, pass: &Pass<'_>, out: &mut dyn Write) -> Result<(), ArchiveError> {
+    pub fn precopy(
+        &mut self,
+        pass: &Pass<'_>,
+        out: &mut dyn Write,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Result<(), ArchiveError> {
         self.begin_pass(out)?;
-        if pass.visit(&mut |found| self.visit(found, Some(pass), out))? {
+        let mut target = Target { out: &mut *out, is_cancelled };
+        if pass.visit_nodes(&mut |node| self.visit(node, Some(pass), &mut target))? {
             self.remove_unseen(out)?;
         }
         Frame::Sync.write(out)
     }
 
-    /// Sends the rest. Nothing may write to the tree meanwhile.
-    pub fn finish(mut self, root: &Path, out: &mut dyn Write) -> Result<Summary, ArchiveError> {
+    /// Sends the rest of a move. Nothing may write to the tree meanwhile.
+    pub fn finish(
+        mut self,
+        root: &Path,
+        out: &mut dyn Write,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Result<Summary, ArchiveError> {
         self.begin_pass(out)?;
-        walk(root, &mut |node| Found::open(node)?.map_or(Ok(()), |found| self.visit(&found, None, out)))?;
+        let mut target = Target { out: &mut *out, is_cancelled };
+        walk(root, &mut |node| self.visit(node, None, &mut target))?;
         self.remove_unseen(out)?;
         Frame::Listing.write(out)?;
         pack_listing(root, &|inode| Some(self.files.get(&inode)?.reference), out)
@@ -79,94 +152,96 @@ impl Sender {
     fn begin_pass(&mut self, out: &mut dyn Write) -> Result<(), ArchiveError> {
         self.unseen.extend(self.files.drain());
         self.table_bytes = 0;
-        let Some(header) = self.header.take() else { return Ok(()) };
+        self.work_bytes = 0;
+        let Purpose::Move(header) = &mut self.purpose else { return Ok(()) };
+        let Some(header) = header.take() else { return Ok(()) };
         Frame::Begin { bytes: header.len() as u64 }.write(out)?;
         out.write_all(&header).map_err(ArchiveError::Stream)
     }
 
     fn remove_unseen(&mut self, out: &mut dyn Write) -> Result<(), ArchiveError> {
-        self.unseen.drain().try_for_each(|(_, sent)| Frame::Remove { id: sent.reference.id }.write(out))
-    }
-
-    /// `pass` is `None` in the last one.
-    fn visit(&mut self, found: &Found<'_>, pass: Option<&Pass<'_>>, out: &mut dyn Write) -> Result<(), ArchiveError> {
-        if self.files.contains_key(&found.inode) {
-            return Ok(());
-        }
-        let extents = || pieces(&found.extents, BUFFER_BYTES as u64);
-        self.table_bytes += FILE_OVERHEAD_BYTES + extents().count() * size_of::<Block>();
-        if self.table_bytes > MAX_TABLE_BYTES {
-            return Err(over_limit(found.path, MAX_TABLE_BYTES, "bytes for the fingerprints of a move"));
-        }
-        let mut sent = self.unseen.remove(&found.inode).unwrap_or_else(|| {
-            self.last_id += 1;
-            Sent { reference: Reference { id: self.last_id, digest: 0 }, stamp: None, blocks: Vec::new() }
-        });
-        if sent.stamp != Some(found.stamp) || !extents().eq(sent.blocks.iter().map(|block| block.extent)) {
-            sent.stamp = pass.and_then(|pass| pass.settle(found));
-            if !self.send_changes(found, &mut sent, out)? {
-                if pass.is_none() {
-                    return Err(ArchiveError::Changed { path: shown(found.path) });
-                }
-                sent.stamp = None;
+        for (_, sent) in self.unseen.drain() {
+            let id = sent.reference.id;
+            Frame::Remove { id }.write(out)?;
+            if let Purpose::Backup(removed) = &mut self.purpose
+                && removed.len() < MAX_PREFACE_FRAMES
+            {
+                removed.push(id);
             }
         }
-        self.files.insert(found.inode, sent);
         Ok(())
     }
 
-    /// Returns false if the file ended early. The target then has zeros for the rest.
-    fn send_changes(&self, found: &Found<'_>, sent: &mut Sent, out: &mut dyn Write) -> Result<bool, ArchiveError> {
-        let size = found.stamp.size;
-        Frame::File { id: sent.reference.id, size }.write(out)?;
-        let is_sparse = found.extents.iter().map(|extent| extent.bytes).sum::<u64>() < size;
-        let mut old = std::mem::take(&mut sent.blocks).into_iter().peekable();
-        let mut buffer = vec![0; size.min(BUFFER_BYTES as u64) as usize];
-        let mut is_whole = true;
-        sent.reference.digest = 0;
-        for extent in pieces(&found.extents, BUFFER_BYTES as u64) {
-            if (self.is_cancelled)() {
-                return Err(ArchiveError::Stream(io::ErrorKind::BrokenPipe.into()));
-            }
-            let data = &mut buffer[..extent.bytes as usize];
-            match found.file.read_exact_at(data, extent.offset) {
-                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                    is_whole = false;
-                    break;
-                }
-                read => read.map_err(file_error("read", found.path))?,
-            }
-            let end = extent.offset + extent.bytes;
-            while let Some(gone) = old.next_if(|block| block.extent.offset < end && block.extent != extent) {
-                Frame::Hole(gone.extent).write(out)?;
-            }
-            let fingerprint = self.fingerprint(data)?;
-            sent.blocks.push(Block { extent, fingerprint });
-            sent.reference.digest = sent.reference.digest.wrapping_add(digest::of_contents(extent.offset, data));
-            let before = old.next_if(|block| block.extent == extent);
-            if before.is_some_and(|block| block.fingerprint.as_ref() == fingerprint.as_ref()) {
-                continue;
-            }
-            if is_sparse && data.chunks(digest::PAGE_BYTES).all(digest::is_zero) {
-                Frame::Hole(extent).write(out)?;
-            } else {
-                Frame::Data(extent).write(out)?;
-                out.write_all(data).map_err(ArchiveError::Stream)?;
-            }
+    /// `pass` is `None` in the last one.
+    fn visit(&mut self, node: &Node<'_>, pass: Option<&Pass<'_>>, target: &mut Target<'_>) -> Result<(), ArchiveError> {
+        let inode = (node.stat.st_dev, node.stat.st_ino);
+        if !node.is_regular_file() || self.files.contains_key(&inode) {
+            return Ok(());
         }
-        old.try_for_each(|gone| Frame::Hole(gone.extent).write(out))?;
-        Ok(is_whole)
+        target.check_cancelled()?;
+        if let Some(blocks) = self.unseen.get(&inode).filter(|sent| sent.is_current(node)).map(|sent| sent.blocks.len())
+        {
+            if self.reserve(node.path, blocks)? {
+                self.files.extend(self.unseen.remove_entry(&inode));
+            }
+            return Ok(());
+        }
+        let found = match Found::open(node) {
+            Ok(Some(found)) => found,
+            Err(error) if pass.is_none() => return Err(error),
+            // It can be a race with the application, and is left to the last pass.
+            Ok(None) | Err(_) => return Ok(()),
+        };
+        if !self.reserve(node.path, pieces(&found.extents, BUFFER_BYTES as u64).count())? {
+            return Ok(());
+        }
+        let mut sent = self.unseen.remove(&inode).unwrap_or_else(|| {
+            self.last_id += 1;
+            Sent::new(self.last_id)
+        });
+        if !sent.matches(&found) {
+            self.update(&found, &mut sent, pass, target)?;
+        }
+        self.files.insert(inode, sent);
+        Ok(())
     }
 
-    /// Poly1305 as a keyed hash: several times faster than SHA-256, and unlike a CRC not blind to pages that hold their
-    /// own CRC. The nonce can repeat because the tag never leaves this process. As associated data, the block is
-    /// neither copied nor encrypted.
-    fn fingerprint(&self, data: &[u8]) -> Result<Tag, ArchiveError> {
-        let nonce = Nonce::assume_unique_for_key([0; 12]);
-        self.key.seal_in_place_separate_tag(nonce, Aad::from(data), &mut []).map_err(fingerprint_error)
+    /// Whether the table has room for a file.
+    fn reserve(&mut self, path: &[u8], blocks: usize) -> Result<bool, ArchiveError> {
+        let needed = self.table_bytes + table_bytes(blocks);
+        if needed <= self.max_table_bytes {
+            self.table_bytes = needed;
+            return Ok(true);
+        }
+        match self.purpose {
+            Purpose::Move(_) => Err(over_limit(path, self.max_table_bytes, "bytes for the fingerprints of a move")),
+            Purpose::Backup(_) => Ok(false),
+        }
     }
-}
 
-fn fingerprint_error(_: Unspecified) -> ArchiveError {
-    file_error("fingerprint", b"")(io::ErrorKind::InvalidInput)
+    fn update(
+        &mut self,
+        found: &Found<'_>,
+        sent: &mut Sent,
+        pass: Option<&Pass<'_>>,
+        target: &mut Target<'_>,
+    ) -> Result<(), ArchiveError> {
+        sent.stamp = pass.and_then(|pass| pass.settle(found));
+        // No name fits in one byte.
+        sent.may_have_xattrs = rustix::fs::flistxattr(&found.file, &mut [0_u8; 1][..]).is_err();
+        let old = std::mem::take(&mut sent.blocks);
+        let id = sent.reference.id;
+        let changes = self.differ.send(found, id, &old, &mut |block| sent.blocks.push(block), target)?;
+        sent.blocks.shrink_to_fit();
+        sent.reference.digest = changes.digest;
+        sent.has_lost_blocks |= changes.has_lost_blocks;
+        self.work_bytes += OPEN_COST_BYTES + sent.bytes();
+        if !changes.is_whole {
+            if pass.is_none() {
+                return Err(ArchiveError::Changed { path: shown(found.path) });
+            }
+            sent.stamp = None;
+        }
+        Ok(())
+    }
 }

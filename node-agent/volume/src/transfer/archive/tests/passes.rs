@@ -21,7 +21,7 @@ struct Copies<'a> {
 impl<'a> Copies<'a> {
     fn of(root: &'a Path) -> Self {
         let spool = Spool::create(&std::env::temp_dir()).unwrap();
-        Self { root, spool, sender: delta::Sender::new(None, Box::new(|| false)).unwrap(), stream: Vec::new() }
+        Self { root, spool, sender: delta::Sender::for_move(None).unwrap(), stream: Vec::new() }
     }
 
     /// Returns how much the local copy has read, and how much the move has sent.
@@ -29,7 +29,7 @@ impl<'a> Copies<'a> {
         let pass = Pass::begin(self.root, &[std::process::id().cast_signed()]);
         let (read, sent) = (self.spool.bytes_read(), self.stream.len());
         self.spool.precopy(&pass, &|| Ok(())).unwrap();
-        self.sender.precopy(&pass, &mut self.stream).unwrap();
+        self.sender.precopy(&pass, &mut self.stream, &|| false).unwrap();
         (self.spool.bytes_read() - read, self.stream.len() - sent)
     }
 
@@ -37,7 +37,7 @@ impl<'a> Copies<'a> {
     #[track_caller]
     fn finish_and_compare(mut self) -> Vec<u8> {
         self.spool.fill(self.root, &|| Ok(())).unwrap();
-        let sent = self.sender.finish(self.root, &mut self.stream).unwrap();
+        let sent = self.sender.finish(self.root, &mut self.stream, &|| false).unwrap();
         let expected = digest_tree(self.root).unwrap().tree_digest;
         assert_eq!(self.spool.pack(None, &mut io::sink()).unwrap().tree_digest, expected);
         let (moved, written) = received(&self.stream).unwrap();
