@@ -21,6 +21,7 @@ from pathlib import Path
 
 NAMES = "abcde"
 DIRECTORIES = ["", "", "a/", "b/", "a/c/"]
+PARENTS = "012345"
 MAX_BYTES = 700_000
 MAX_MAPPINGS = 3
 Steps = Iterator[None]
@@ -33,6 +34,8 @@ class Application:
         self.mappings: list[mmap.mmap] = []
 
     def steps(self) -> Steps:
+        for parent in PARENTS:
+            yield from self.make_directory(self.root / parent)
         contents = [self.write] * 6 + [self.rewrite, self.write_mapped] * 3 + [self.truncate, self.map, self.unmap]
         names = [self.rename, self.link, self.symlink, self.make_directory, self.replace, self.remove, self.chmod]
         while True:
@@ -42,7 +45,8 @@ class Application:
                 yield from change(self.name())
 
     def name(self) -> Path:
-        return self.root / (self.random.choice(DIRECTORIES) + self.random.choice(NAMES))
+        parent = self.root / self.random.choice(PARENTS)
+        return parent / (self.random.choice(DIRECTORIES) + self.random.choice(NAMES))
 
     def write(self, path: Path) -> Steps:
         offset = self.random.choice([0, self.random.randrange(MAX_BYTES)])

@@ -7,7 +7,7 @@ use trellis_test_support::CHURN;
 
 use super::*;
 
-const SEEDS: u64 = 6;
+const SEEDS: u64 = 4;
 
 struct Backup<'a> {
     root: &'a Path,
@@ -94,7 +94,7 @@ fn seeded_changes_during_a_backup_restore_to_the_tree_at_the_freeze() {
     }
     let mut applications: Vec<_> = (0..SEEDS).map(Application::start).collect();
     for application in &mut applications {
-        application.change_during(200, || ());
+        application.change_during(500, || ());
     }
     // Only then does a pass trust the times of some files.
     std::thread::sleep(SETTLE_TIME);
