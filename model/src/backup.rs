@@ -17,6 +17,8 @@ pub const AWAITED_NODE: &str = "trellis.dev/awaited-node";
 pub const PAUSED_BY_RESTORE: &str = "trellis.dev/paused-by-restore";
 /// The annotation of a PersistentVolume that the restore of a Namespace has created, until it gets its data.
 pub const RESTORE_PLACEHOLDER: &str = "trellis.dev/restore-placeholder";
+/// The annotation of a PersistentVolume that a restore has provisioned; the value is the backup's volume that it replaces.
+pub const RESTORED_FROM: &str = "trellis.dev/restored-from";
 /// The taint of a Node that was down during a restore. Other nodes have no route to its Pods, which may have newer data.
 pub const MISSED_RESTORE: &str = "trellis.dev/missed-restore";
 /// The Namespace of the Secret with the passphrase of scheduled backups, and of their Events.
@@ -31,6 +33,16 @@ pub const PASSPHRASE_KEY: &str = "passphrase";
 /// Whether the volume has the annotation [`RESTORE_PENDING`].
 pub fn awaits_restore(volume: &PersistentVolume) -> bool {
     volume.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(RESTORE_PENDING))
+}
+
+/// Whether a restore has created the volume, and has not given it any data.
+pub fn is_placeholder(volume: &PersistentVolume) -> bool {
+    volume.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(RESTORE_PLACEHOLDER))
+}
+
+/// The value of the annotation [`RESTORED_FROM`].
+pub fn restored_from(volume: &PersistentVolume) -> Option<&str> {
+    volume.metadata.annotations.as_ref()?.get(RESTORED_FROM).map(String::as_str)
 }
 
 /// The value of the annotation [`RESTORE`].

@@ -65,11 +65,13 @@ pub enum Capability {
     UserNamespaces,
     /// Its netd has answered that it can give Pods IPv6 addresses. The node's IPv6 range requires it.
     Ipv6,
+    /// Backs up, restores, exports and imports CSI volumes, and keeps Pods off one that is being restored.
+    CsiTransfer,
 }
 
 impl Capability {
     /// Every capability of this release.
-    pub const ALL: &[Self] = &[Self::Baseline, Self::ImageSharing, Self::UserNamespaces, Self::Ipv6];
+    pub const ALL: &[Self] = &[Self::Baseline, Self::ImageSharing, Self::UserNamespaces, Self::Ipv6, Self::CsiTransfer];
 
     /// The entries in `status.declaredFeatures`. Names are stored in Node objects and must not change.
     pub fn names(self) -> &'static [&'static str] {
@@ -78,6 +80,7 @@ impl Capability {
             Self::ImageSharing => &["ImageSharing"],
             Self::UserNamespaces => &["UserNamespaces"],
             Self::Ipv6 => &["IPv6"],
+            Self::CsiTransfer => &["CSITransfer"],
         }
     }
 
@@ -89,7 +92,7 @@ impl Capability {
     fn is_required_by(self, spec: &PodSpec) -> bool {
         match self {
             Self::UserNamespaces => spec.host_users == Some(false),
-            Self::Baseline | Self::ImageSharing | Self::Ipv6 => false,
+            Self::Baseline | Self::ImageSharing | Self::Ipv6 | Self::CsiTransfer => false,
         }
     }
 

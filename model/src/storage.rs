@@ -88,6 +88,19 @@ pub fn claim_class(claim: &PersistentVolumeClaim) -> Option<&str> {
     annotated.or(claim.spec.as_ref().and_then(|spec| spec.storage_class_name.as_ref())).map(String::as_str)
 }
 
+/// Gives the claim another class, without what only the provisioner of its earlier class understands.
+pub fn set_claim_class(claim: &mut PersistentVolumeClaim, class: &str) {
+    if claim_class(claim) == Some(class) {
+        return;
+    }
+    if let Some(annotations) = &mut claim.metadata.annotations {
+        annotations.retain(|key, _| key != BETA_CLASS && !csi::STORAGE_PROVISIONER.contains(&key.as_str()));
+    }
+    let spec = claim.spec.get_or_insert_default();
+    spec.storage_class_name = Some(class.to_owned());
+    spec.volume_attributes_class_name = None;
+}
+
 /// The VolumeAttributesClasses that a claim asks for, has, or is being changed to.
 pub fn attributes_classes(claim: &PersistentVolumeClaim) -> BTreeSet<&str> {
     let (spec, status) = (claim.spec.as_ref(), claim.status.as_ref());

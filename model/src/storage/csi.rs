@@ -19,6 +19,13 @@ use super::{LOCAL_PROVISIONER, PROVISIONED_BY, is_local_provisioner};
 
 /// The annotation of a PersistentVolume that holds its [`Assignment`]. Only the attach controller can change it.
 pub const ASSIGNED_NODE: &str = "trellis.dev/assigned-node";
+/// The annotation of a PersistentVolume that asks for it on a node, for a backup, restore, export or import: `NODE/ID`.
+/// It counts like a Pod on that node, unless a real Pod needs the volume elsewhere.
+pub const TRANSFER_NODE: &str = "trellis.dev/transfer-node";
+/// The directory at the top of a CSI volume in which new contents are staged. No archive has it.
+pub const STAGING_DIRECTORY: &str = ".trellis-restore";
+/// The feature level from which Trellis transfers the data of CSI volumes.
+pub const TRANSFER_LEVEL: u32 = 10;
 /// The annotation of a Node with its [`fenced_volumes`].
 pub const FENCED_VOLUMES: &str = "trellis.dev/fenced-volumes";
 /// The annotations of a claim that ask an external provisioner for a volume.
@@ -61,6 +68,24 @@ pub fn assign(volume: &mut PersistentVolume, assignment: Option<&Assignment>) {
             }
         }
     }
+}
+
+/// The node in the annotation [`TRANSFER_NODE`].
+pub fn transfer_node(volume: &PersistentVolume) -> Option<&str> {
+    let (node, _) = volume.metadata.annotations.as_ref()?.get(TRANSFER_NODE)?.split_once('/')?;
+    Some(node)
+}
+
+/// Removes the annotation [`TRANSFER_NODE`].
+pub fn end_transfer(volume: &mut PersistentVolume) {
+    if let Some(annotations) = &mut volume.metadata.annotations {
+        annotations.remove(TRANSFER_NODE);
+    }
+}
+
+/// Whether the volume is a raw device, without a file system.
+pub fn is_block(volume: &PersistentVolume) -> bool {
+    volume.spec.as_ref().and_then(|spec| spec.volume_mode.as_deref()) == Some("Block")
 }
 
 /// `spec.csi`.

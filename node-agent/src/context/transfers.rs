@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 use trellis_pod_machine::event::{Event, Note};
+use trellis_volume::csi::Csi;
 use trellis_volume::transfer::{self, Agent, LocalPod};
 
 use crate::context::Context;
@@ -41,6 +42,10 @@ impl Agent for Context {
 
     fn volumes_dir(&self, uid: &str) -> PathBuf {
         PodDir::new(&self.data_dir, uid).volumes()
+    }
+
+    fn csi(&self) -> Option<Arc<Csi>> {
+        Some(Arc::clone(&self.csi))
     }
 
     fn suspend(&self, uid: &str) {

@@ -31,7 +31,9 @@ use trellis_model::storage::{self, AGENT_DATA_DIRECTORY, LOCAL_DIRECTORY, node_p
 use trellis_sandbox::{SandboxError, mounts};
 
 pub(crate) use self::dispose::Scratch;
-pub(crate) use self::dispose::{Disposal, Holder, Pool, PoolFile, Removal, StaleCopy, remove_record};
+pub(crate) use self::dispose::{
+    Disk, DiskStaging, Disposal, Holder, Pool, PoolFile, Removal, StaleCopy, remove_record,
+};
 use self::locks::PathLock;
 pub use self::locks::Pin;
 pub(crate) use self::replacement::{Owner, Replacement};
@@ -147,6 +149,11 @@ impl Store {
     /// for the same one below this agent's.
     pub fn at(&self, path: &Path) -> Location {
         self.disk_of(path).resolve(path)
+    }
+
+    /// A mounted CSI volume, for reading. It is valid for as long as `disk`.
+    pub(crate) fn on_disk(&self, disk: &Disk) -> Location {
+        Location { store: self.clone(), path: disk.path(), name: None, limit_bytes: None }
     }
 
     fn resolve(&self, path: &Path) -> Location {

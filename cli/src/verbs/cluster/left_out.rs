@@ -36,7 +36,7 @@ pub(crate) fn reason(end: &BackupVolumeEnd) -> Option<String> {
         State::Included => return None,
         State::NotRequested => "the backup has objects only".to_owned(),
         State::Static if end.detail.starts_with("CSI driver ") => {
-            format!("Trellis does not back up CSI volumes; use the snapshots or tools of {}", end.detail)
+            format!("volumes of {} are backed up only from feature level 10 on", end.detail)
         }
         State::Static if end.detail.starts_with("NFS export ") => {
             format!("Trellis does not back up NFS volumes; back up the {} on its server", end.detail)
@@ -92,16 +92,16 @@ pub(crate) async fn warn_from_cluster(session: &Session) {
         let reference = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
         let claim = reference.and_then(|claim| Some(format!("{}/{}", claim.namespace.as_ref()?, claim.name.as_ref()?)));
         let node = storage::provisioned_on(volume);
-        let state = if node.is_some() { State::NotRequested } else { State::Static };
+        let state =
+            if node.is_some() || storage::csi::source(volume).is_some() { State::NotRequested } else { State::Static };
         let id = BackupVolume {
             name: volume.metadata.name.clone().unwrap_or_default(),
             claim: claim.unwrap_or_default(),
             node: node.unwrap_or_default().to_owned(),
         };
-        let driver = storage::csi::source(volume).map(|source| format!("CSI driver {}", source.driver));
         let nfs = volume.spec.as_ref().and_then(|spec| spec.nfs.as_ref());
         let export = nfs.map(|source| format!("NFS export {}", storage::nfs_export(source)));
-        (id, BackupVolumeEnd { state: state.into(), detail: driver.or(export).unwrap_or_default(), size: None })
+        (id, BackupVolumeEnd { state: state.into(), detail: export.unwrap_or_default(), size: None })
     };
     let described: Vec<_> = volumes.iter().map(describe).collect();
     if let Some(warning) = warning(described.iter().map(|(id, end)| (id, end))) {

@@ -36,7 +36,7 @@ pub(crate) struct Args {
     #[arg(short, long)]
     pub yes: bool,
     /// Restore no volumes, and leave the data on the nodes as it is
-    #[arg(long, conflicts_with_all = ["volumes_only", "map_node"])]
+    #[arg(long, conflicts_with_all = ["volumes_only", "map_node", "map_class"])]
     objects_only: bool,
     /// Restore only this Namespace and its volumes, into the running cluster of the current context; with
     /// --dry-run, show what that would change

@@ -5,6 +5,7 @@
 pub(super) mod checks;
 mod moves;
 mod operation;
+mod provision;
 pub(super) mod replicas;
 mod scheduling;
 
@@ -18,7 +19,7 @@ use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 use trellis_backup::format::{Reader, Volume};
 use trellis_backup::source::{Source, SourceReader};
-use trellis_model::backup::awaits_restore;
+use trellis_model::backup::{awaits_restore, restored_from};
 use trellis_model::k8s_openapi::api::core::v1::PersistentVolume;
 use trellis_model::storage;
 use trellis_proto::api::restore_status::Phase;
@@ -53,6 +54,9 @@ pub(crate) struct Args {
     /// Put the volumes of a lost node on another node; can be repeated
     #[arg(long, value_name = "OLD=NEW", value_parser = node_mapping)]
     pub map_node: Vec<(String, String)>,
+    /// Restore the volumes of a StorageClass into new volumes of another; can be repeated
+    #[arg(long, value_name = "OLD=NEW", value_parser = class_mapping, conflicts_with = "claim")]
+    pub map_class: Vec<(String, String)>,
     /// How long to wait for the nodes of the volumes
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = duration::seconds)]
     pub node_timeout: u64,
@@ -69,7 +73,22 @@ fn node_mapping(text: &str) -> Result<(String, String), &'static str> {
     }
 }
 
+/// An empty OLD stands for the volumes without a class.
+fn class_mapping(text: &str) -> Result<(String, String), &'static str> {
+    let is_name = |name| trellis_model::names::check_dns1123_subdomain(name).is_empty();
+    match text.split_once('=') {
+        Some((old, new)) if (old.is_empty() || is_name(old)) && is_name(new) => Ok((old.to_owned(), new.to_owned())),
+        _ => Err("expected OLD=NEW with the names of two StorageClasses"),
+    }
+}
+
 impl Args {
+    /// `--map-node` and `--map-class`, for a command that repeats this one.
+    pub(crate) fn mappings(&self) -> impl Iterator<Item = String> {
+        let nodes = self.map_node.iter().map(|(old, new)| format!("--map-node {old}={new}"));
+        nodes.chain(self.map_class.iter().map(|(old, new)| format!("--map-class {old}={new}")))
+    }
+
     /// Refuses arguments that name nothing in the backup.
     pub(crate) fn check(&self, included: &[&Volume]) -> Result<(), CliError> {
         if self.volumes_only && included.is_empty() {
@@ -172,7 +191,7 @@ impl Candidate {
 
 /// The command that continues a restore.
 pub(crate) fn command(file: &Location, args: &Args) -> String {
-    let mappings: String = args.map_node.iter().map(|(old, new)| format!(" --map-node {old}={new}")).collect();
+    let mappings: String = args.mappings().map(|mapping| format!(" {mapping}")).collect();
     format!("trellis cluster restore {} --volumes-only{mappings}", file.argument())
 }
 
@@ -271,10 +290,13 @@ async fn select_and_restore(
     }
     let current = current.filter(|_| args.claim.is_empty());
     let saved: Vec<&BackupVolume> = archives.volumes.iter().map(|volume| &volume.id).collect();
-    let cluster = match consent {
+    let mut cluster = match consent {
         Consent::Ask => located_volumes(session).await?,
         Consent::Given => left_out::list(session).await?,
     };
+    if current.is_none() && provision::replace_volumes(session, archives, &cluster, args).await? {
+        cluster = left_out::list(session).await?;
+    }
     let (mut candidates, mut unmatched) = match &current {
         Some(status) => (unfinished(status, archives, args), Vec::new()),
         None => select(&saved, &cluster, args),
@@ -387,7 +409,10 @@ fn select<'a>(
         if by_claim && !args.claim.contains(&id.claim) {
             continue;
         }
-        let same = cluster.iter().find(|volume| volume.metadata.name.as_ref() == Some(&id.name));
+        let substitute = cluster
+            .iter()
+            .find(|volume| restored_from(volume) == Some(id.name.as_str()) && is_bound_to(volume, &id.claim));
+        let same = substitute.or_else(|| cluster.iter().find(|volume| volume.metadata.name.as_ref() == Some(&id.name)));
         // A claim that was deleted and created again has a new volume. Retained volumes can name the same claim.
         let is_only_archive = saved.iter().filter(|other| other.claim == id.claim).count() == 1;
         let found = match cluster.iter().find(|volume| is_bound_to(volume, &id.claim)) {
@@ -395,7 +420,7 @@ fn select<'a>(
             Some(bound) if by_claim && same != Some(bound) => continue,
             _ => same,
         };
-        let Some((volume, node)) = found.and_then(|volume| Some((volume, storage::provisioned_on(volume)?))) else {
+        let Some((volume, node)) = found.and_then(|volume| Some((volume, node_of(volume)?))) else {
             unmatched.push(id);
             continue;
         };
@@ -409,6 +434,11 @@ fn select<'a>(
         unmatched = saved.iter().copied().filter(|id| args.claim.contains(&id.claim) && !is_covered(id)).collect();
     }
     (targets, unmatched)
+}
+
+/// Empty for a CSI volume, and `None` for a volume that cannot be restored.
+fn node_of(volume: &PersistentVolume) -> Option<&str> {
+    storage::provisioned_on(volume).or(storage::csi::source(volume).map(|_| ""))
 }
 
 /// Whether the last restore put the data into the volume of a claim that was created again since the backup.
@@ -498,6 +528,7 @@ mod tests {
             volumes_only: true,
             claim,
             map_node: vec![("n2".into(), "n7".into())],
+            map_class: Vec::new(),
             node_timeout: 0,
             ignore_unschedulable: false,
         }

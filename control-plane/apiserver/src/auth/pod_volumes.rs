@@ -7,14 +7,23 @@ use trellis_model::k8s_openapi::api::storage::v1::CSIDriver;
 use trellis_model::storage::{self, csi};
 use trellis_store::Store;
 
-use crate::stored::stored;
+use crate::stored::{stored, stored_in};
 
 /// Whether a PersistentVolume of the Pod names this Secret for the node's calls. It can be in any namespace.
 pub(crate) fn names_secret(store: &Store, pod: &Pod, namespace: &str, name: &str) -> bool {
-    persistent_sources(store, pod).any(|source| {
-        csi::node_secrets(&source)
-            .any(|secret| secret.namespace.as_deref() == Some(namespace) && secret.name.as_deref() == Some(name))
-    })
+    persistent_sources(store, pod).any(|source| has_secret(&source, namespace, name))
+}
+
+/// The same for the volumes that the node has been asked to mount for a transfer.
+pub(crate) fn transfer_names_secret(store: &Store, node: &str, namespace: &str, name: &str) -> bool {
+    let volumes = stored_in::<PersistentVolume>(store, "").unwrap_or_default();
+    let requested = volumes.iter().filter(|(_, volume)| csi::transfer_node(volume) == Some(node));
+    requested.filter_map(|(_, volume)| csi::source(volume)).any(|source| has_secret(source, namespace, name))
+}
+
+fn has_secret(source: &CSIPersistentVolumeSource, namespace: &str, name: &str) -> bool {
+    csi::node_secrets(source)
+        .any(|secret| secret.namespace.as_deref() == Some(namespace) && secret.name.as_deref() == Some(name))
 }
 
 /// The audiences in the `tokenRequests` of the Pod's drivers.

@@ -124,6 +124,8 @@ impl Ops {
             let claim = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone()).unwrap_or_default();
             let (namespace, name) = (claim.namespace.unwrap_or_default(), claim.name.unwrap_or_default());
             return storage::provisioned_on(&volume) == Some(node)
+                || storage::csi::transfer_node(&volume) == Some(node)
+                || storage::csi::Assignment::of(&volume).is_some_and(|assignment| assignment.node == node)
                 || self.referenced(node, &Target::new(Resource::PersistentVolumeClaim, namespace, name));
         }
         self.store().by_field((Resource::Pod.group(), Resource::Pod.name()), "spec.nodeName", node).iter().any(|pod| {
@@ -140,13 +142,13 @@ impl Ops {
         }) || (target.kind == Resource::Secret && self.is_volume_secret(node, target))
     }
 
-    /// Does the CSI volume of a Pod on the node name this Secret?
+    /// Does the CSI volume of a Pod or a transfer on the node name this Secret?
     fn is_volume_secret(&self, node: &str, secret: &Target) -> bool {
         let pods = self.store().by_field((Resource::Pod.group(), Resource::Pod.name()), "spec.nodeName", node);
         pods.iter().any(|pod| match encode::decode(pod, self.sealer()) {
             Ok(AnyObject::Pod(pod)) => pod_volumes::names_secret(self.store(), &pod, &secret.namespace, &secret.name),
             _ => false,
-        })
+        }) || pod_volumes::transfer_names_secret(self.store(), node, &secret.namespace, &secret.name)
     }
 }
 

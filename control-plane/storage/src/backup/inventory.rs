@@ -6,6 +6,7 @@ use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeCl
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use trellis_backup::format::DOES_NOT_FIT;
 use trellis_base::reader;
+use trellis_model::storage::csi;
 use trellis_model::{backup, storage};
 use trellis_proto::api::backup_volume_end::State;
 use trellis_proto::api::{BackupVolume, BackupVolumeEnd, VolumeUsage};
@@ -78,15 +79,24 @@ pub(super) fn opt_out(store: &Store, volume: &PersistentVolume) -> Option<Backup
     // A retained volume can have the same claim name as its successor.
     let claim = claim.map(|claim| claim.object.metadata).filter(|claim| claim.uid == reference.uid);
     let namespace = reader::get::<Namespace>(store, "", namespace).map(|namespace| namespace.object.metadata);
-    opt_out_of(&claim.unwrap_or_default(), &namespace.unwrap_or_default())
+    let claim = claim.unwrap_or_default();
+    opt_out_of(&claim, &namespace.unwrap_or_default()).or_else(|| shared_without_opt_in(volume, &claim))
+}
+
+fn choice(meta: &ObjectMeta) -> Option<&str> {
+    meta.annotations.iter().chain(&meta.labels).find_map(|values| values.get(backup::INCLUDE)).map(String::as_str)
+}
+
+/// A shared file system can be huge, and have writers that no backup can freeze.
+fn shared_without_opt_in(volume: &PersistentVolume, claim: &ObjectMeta) -> Option<BackupVolumeEnd> {
+    let is_shared = csi::source(volume).is_some() && !csi::is_single_node(volume);
+    let detail = format!("a shared CSI volume is saved only if its claim has {}=true", backup::INCLUDE);
+    (is_shared && choice(claim) != Some("true")).then(|| end(State::Excluded, detail))
 }
 
 /// The claim overrules its Namespace. A value that is not exactly "false" never leaves data out.
 fn opt_out_of(claim: &ObjectMeta, namespace: &ObjectMeta) -> Option<BackupVolumeEnd> {
-    let choice = |meta: &ObjectMeta| {
-        meta.annotations.iter().chain(&meta.labels).find_map(|values| values.get(backup::INCLUDE)).cloned()
-    };
-    let owner = match (choice(claim).as_deref(), choice(namespace).as_deref()) {
+    let owner = match (choice(claim), choice(namespace)) {
         (Some("false"), _) => "claim",
         (None, Some("false")) => "Namespace",
         _ => return None,
@@ -123,8 +133,9 @@ pub(super) fn end(state: State, detail: impl Into<String>) -> BackupVolumeEnd {
 }
 
 /// Why the volume is left out, if that is known without asking its node.
-pub(super) fn exclusion(volume: &PersistentVolume, with_volumes: bool) -> Option<BackupVolumeEnd> {
-    if storage::provisioned_on(volume).is_none() {
+pub(super) fn exclusion(volume: &PersistentVolume, with_volumes: bool, level: u32) -> Option<BackupVolumeEnd> {
+    let is_disk = csi::source(volume).is_some() && level >= csi::TRANSFER_LEVEL;
+    if storage::provisioned_on(volume).is_none() && !is_disk {
         let spec = volume.spec.clone().unwrap_or_default();
         let path = spec.local.map(|local| local.path).or(spec.host_path.map(|host| host.path));
         let driver = spec.csi.map(|source| format!("CSI driver {}", source.driver));
@@ -133,6 +144,12 @@ pub(super) fn exclusion(volume: &PersistentVolume, with_volumes: bool) -> Option
     }
     if storage::awaits_deletion(volume) {
         return Some(end(State::Deleted, ""));
+    }
+    if is_disk && csi::is_block(volume) {
+        return Some(end(State::Excluded, "block volumes are not backed up"));
+    }
+    if is_disk && storage::volume_phase(volume) != "Bound" {
+        return Some(end(State::Excluded, "a CSI volume without a claim is not backed up"));
     }
     if storage::data_source::cloning_from(volume).is_some() {
         return Some(end(State::Unused, ""));
@@ -149,7 +166,7 @@ impl Inventory {
         usage: Result<VolumeUsage, BackupVolumeEnd>,
     ) {
         let id = identify(volume);
-        let never_used = storage::directory_state(volume).is_empty();
+        let never_used = storage::directory_state(volume).is_empty() && csi::source(volume).is_none();
         let end = match usage {
             Ok(usage) if usage.exists => return self.include(id, group, usage),
             Ok(_) if never_used => end(State::Unused, ""),
@@ -200,7 +217,8 @@ pub(super) fn explain_unavailable(volumes: &[(BackupVolume, BackupVolumeEnd)]) -
     let line = |(id, end): &(BackupVolume, BackupVolumeEnd)| {
         let name = if id.claim.is_empty() { &id.name } else { &id.claim };
         let verb = if end.detail == DOES_NOT_FIT { "save" } else { "read" };
-        format!("cannot {verb} the volume of {name} on node {}: {}", id.node, end.detail)
+        let place = if id.node.is_empty() { String::new() } else { format!(" on node {}", id.node) };
+        format!("cannot {verb} the volume of {name}{place}: {}", end.detail)
     };
     let mut lines: Vec<String> = volumes.iter().take(LISTED).map(line).collect();
     if volumes.len() > LISTED {
@@ -324,11 +342,20 @@ mod tests {
         let volume = json!({"metadata": {"name": "disk"}, "spec": {"local": {"path": "/mnt/disk"}}});
         let volume: PersistentVolume = serde_json::from_value(volume).unwrap();
         for with_volumes in [false, true] {
-            assert_eq!(exclusion(&volume, with_volumes), Some(end(State::Static, "/mnt/disk")));
+            assert_eq!(exclusion(&volume, with_volumes, 10), Some(end(State::Static, "/mnt/disk")));
         }
         let csi = json!({"metadata": {}, "spec": {"csi": {"driver": "d", "volumeHandle": "h"}}});
-        assert_eq!(exclusion(&serde_json::from_value(csi).unwrap(), true), Some(end(State::Static, "CSI driver d")));
-        assert_eq!(exclusion(&provisioned("db", ""), false), Some(end(State::NotRequested, "")));
-        assert_eq!(exclusion(&provisioned("db", ""), true), None);
+        let mut disk: PersistentVolume = serde_json::from_value(csi).unwrap();
+        disk.status.get_or_insert_default().phase = Some("Bound".to_owned());
+        assert_eq!(exclusion(&disk, true, 9), Some(end(State::Static, "CSI driver d")));
+        assert_eq!(exclusion(&disk, true, 10), None);
+        let mut claim = ObjectMeta::default();
+        assert_eq!(shared_without_opt_in(&disk, &claim), None);
+        disk.spec.get_or_insert_default().access_modes = Some(vec!["ReadWriteMany".to_owned()]);
+        assert_eq!(shared_without_opt_in(&disk, &claim).unwrap().state(), State::Excluded);
+        claim.annotations = Some([(backup::INCLUDE.to_owned(), "true".to_owned())].into());
+        assert_eq!(shared_without_opt_in(&disk, &claim), None);
+        assert_eq!(exclusion(&provisioned("db", ""), false, 10), Some(end(State::NotRequested, "")));
+        assert_eq!(exclusion(&provisioned("db", ""), true, 10), None);
     }
 }

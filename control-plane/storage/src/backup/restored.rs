@@ -73,6 +73,7 @@ pub fn prepare(store: &Store, sealer: &Sealer, pending: &[String]) -> anyhow::Re
             annotations.entry(UNLOCATED.to_owned()).or_insert_with(|| revision.to_string());
         }
         volume_move::clear(&mut new);
+        storage::csi::end_transfer(&mut new);
         crate::volumes::cloner::forget_attempts(&mut new);
         volume_move::set_stale_copies(&mut new, BTreeSet::new());
         if storage::deletion::has_begun(&old) {
@@ -84,7 +85,7 @@ pub fn prepare(store: &Store, sealer: &Sealer, pending: &[String]) -> anyhow::Re
         if pending.contains(old.metadata.name.as_deref().unwrap_or_default()) {
             new.metadata.annotations.get_or_insert_default().insert(RESTORE_PENDING.to_owned(), "true".to_owned());
             // An agent that predates the annotation then at least creates no empty directory.
-            if storage::directory_state(&old).is_empty() {
+            if storage::directory_state(&old).is_empty() && storage::csi::source(&old).is_none() {
                 new.status.get_or_insert_default().reason = Some(storage::DIRECTORY_ADOPTED.to_owned());
             }
         }

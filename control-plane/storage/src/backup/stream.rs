@@ -220,7 +220,9 @@ impl Source {
         let mut inventory = Inventory::default();
         let mut inspections = Vec::new();
         for volume in volumes {
-            match inventory::exclusion(&volume, request.volumes).or_else(|| inventory::opt_out(store, &volume)) {
+            match inventory::exclusion(&volume, request.volumes, store.feature_level())
+                .or_else(|| inventory::opt_out(store, &volume))
+            {
                 Some(end) => inventory.left_out.push((inventory::identify(&volume), end)),
                 None => inspections.push(self.inspect(volume_ops, requester, volume)),
             }

@@ -145,7 +145,7 @@ impl VolumeOps {
 
 pub(super) fn assign(volume: &mut PersistentVolume, target: &str, contents: Contents) {
     let source = storage::provisioned_on(volume).unwrap_or_default().to_owned();
-    if source != target {
+    if source != target && storage::csi::source(volume).is_none() {
         volume_move::relocate(volume, target);
         let policy = volume.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
         match policy {
@@ -163,7 +163,7 @@ pub(super) fn assign(volume: &mut PersistentVolume, target: &str, contents: Cont
 
 /// From now on a missing directory means lost data, and is not created again.
 pub(super) fn require_directory(volume: &mut PersistentVolume) {
-    if storage::directory_state(volume).is_empty() {
+    if storage::directory_state(volume).is_empty() && storage::csi::source(volume).is_none() {
         volume.status.get_or_insert_default().reason = Some(DIRECTORY_ADOPTED.to_owned());
     }
 }

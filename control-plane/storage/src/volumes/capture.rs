@@ -164,8 +164,15 @@ impl VolumeOps {
         let mut capture = Capture::default();
         let mut by_node: BTreeMap<String, Vec<Volume>> = BTreeMap::new();
         let synced = self.sync().await.map_err(Unreadable::from);
+        let mut openings = Vec::new();
         for name in names {
-            match synced.clone().and_then(|()| Ok(self.readable(name)?)) {
+            let volume = synced.clone().and_then(|()| Ok(self.readable(name)?));
+            openings.push(async move { Ok::<_, Unreadable>(self.open(volume?, None).await?) });
+        }
+        // Keeps the disks on their nodes until the agents hold them.
+        let opened = join_all(openings).await;
+        for (name, outcome) in names.iter().zip(&opened) {
+            match outcome.as_ref().map(|one| one.volume.clone()).map_err(Clone::clone) {
                 Ok(volume) => by_node.entry(node_of(&volume).to_owned()).or_default().push(volume),
                 Err(cause) => drop(capture.failures.insert(name.clone(), cause)),
             }

@@ -64,10 +64,30 @@ impl VolumeError {
 pub enum Refusal {
     #[error("volume {0} is a static volume; Trellis transfers only the volumes that it provisions")]
     Static(String),
-    #[error(
-        "volume {volume} belongs to CSI driver {driver}; Trellis cannot export, import, move or abandon CSI volumes"
-    )]
+    #[error("volume {volume} belongs to CSI driver {driver}; Trellis moves, abandons and undeletes only local volumes")]
     Csi { volume: String, driver: String },
+    #[error("CSI volumes and new volumes for a restore need feature level 10; finish the upgrade first")]
+    NeedsLevel,
+    #[error("volume {0} is a block device; Trellis transfers only volumes with a file system")]
+    Block(String),
+    #[error("no Ready node can use volumes of {0}; start that driver, or restore with --map-class")]
+    NoDriver(String),
+    #[error(
+        "the disk of claim {claim} has too little space to stage the backup beside its current data: {needed_mib} MiB \
+         are needed, and {free_mib} MiB are free; expand the claim, or cancel the restore and delete the claim to get \
+         a new disk"
+    )]
+    DiskTooFull { claim: String, needed_mib: u64, free_mib: u64 },
+    #[error("timed out mounting volume {0}")]
+    NotMounted(String),
+    #[error("claim {claim} is also mounted on node {node}; stop its Pods there first")]
+    MountedElsewhere { claim: String, node: String },
+    #[error("StorageClass {0:?} does not exist; create it, or restore with --map-class {0}=CLASS")]
+    NoClass(String),
+    #[error("cannot provision a volume for claim {claim} in StorageClass {class}: {cause}")]
+    NotProvisioned { claim: String, class: String, cause: String },
+    #[error("Pod {0} would keep the old volume, and nothing would recreate it; delete it first")]
+    KeepsOldVolume(String),
     #[error("volume {0} is being deleted")]
     Deleting(String),
     #[error("claim {0} is an unfinished clone; wait until it is bound, or delete it")]

@@ -1,4 +1,4 @@
-//! Operations on the contents and the location of provisioned volumes. Callers are authorized by the transport.
+//! Operations on the contents and the location of volumes. Callers are authorized by the transport.
 //!
 //! Any member serves these. A move is only recorded here; the leader's [`mover`] carries it out.
 
@@ -9,10 +9,12 @@ mod budget;
 pub(crate) mod capture;
 mod cleanup;
 pub mod cloner;
+mod disks;
 mod error;
 pub mod mover;
 mod passes;
 mod placement;
+pub(crate) mod provision;
 pub(crate) mod restore;
 pub(crate) mod snapshot;
 mod space;
@@ -40,6 +42,7 @@ use trellis_proto::api::{
 use self::admission::{Action, Operation};
 pub use self::admission::{CONTENT, LOCATION};
 pub use self::agent::Archives;
+use self::disks::{Opened, is_disk};
 pub use self::error::{Refusal, VolumeError};
 use self::placement::Group;
 pub use self::restore::MAX_VOLUMES_PER_RESTORE;
@@ -75,14 +78,27 @@ impl VolumeOps {
     pub async fn export(&self, caller: &Caller, names: &[String]) -> Result<Archives, VolumeError> {
         let operation = Operation::begin(caller, Action::Export, false);
         let volumes = self.exportable(names).await?;
+        self.admit(&operation, &volumes, node_of(&volumes[0]), &|_| ()).await?;
+        self.open_and_read(volumes).await
+    }
+
+    async fn open_and_read(&self, volumes: Vec<Volume>) -> Result<Archives, VolumeError> {
+        let mut opened: Vec<Opened> = Vec::new();
+        for volume in volumes {
+            let next = self.open(volume, opened.first().map(|first| node_of(&first.volume))).await?;
+            opened.push(next);
+        }
+        let volumes: Vec<Volume> = opened.iter().map(|one| one.volume.clone()).collect();
         let node = node_of(&volumes[0]);
-        self.admit(&operation, &volumes, node, &|_| ()).await?;
+        if volumes.iter().any(|volume| node_of(volume) != node) {
+            return Err(ApiError::BadRequest("the volumes of one export must be on one node".to_owned()).into());
+        }
         self.read(node, &volumes, agent::Users::Freeze).await
     }
 
     pub(crate) async fn admit_backup(&self, caller: &Caller, name: &str) -> Result<(), VolumeError> {
         let operation = Operation::begin(caller, Action::Backup, false);
-        let volume = self.provisioned(name)?;
+        let volume = self.transferable(name)?;
         Ok(self.admit(&operation, std::slice::from_ref(&volume), node_of(&volume), &|_| ()).await?)
     }
 
@@ -90,7 +106,7 @@ impl VolumeOps {
     /// may freeze a webhook's own Pod.
     pub(crate) async fn export_for_backup(&self, names: &[String]) -> Result<Archives, VolumeError> {
         let volumes = self.exportable(names).await?;
-        self.read(node_of(&volumes[0]), &volumes, agent::Users::Freeze).await
+        self.open_and_read(volumes).await
     }
 
     async fn exportable(&self, names: &[String]) -> Result<Vec<Volume>, VolumeError> {
@@ -99,16 +115,14 @@ impl VolumeOps {
             return Err(ApiError::BadRequest(message).into());
         }
         self.sync().await?;
-        let volumes = names.iter().map(|name| self.readable(name)).collect::<Result<Vec<_>, _>>()?;
-        let node = node_of(&volumes[0]);
-        if volumes.iter().any(|volume| node_of(volume) != node) {
-            return Err(ApiError::BadRequest("the volumes of one export must be on one node".to_owned()).into());
-        }
-        Ok(volumes)
+        names.iter().map(|name| self.readable(name)).collect()
     }
 
     fn readable(&self, name: &str) -> Result<Volume, VolumeError> {
-        let volume = self.provisioned(name)?;
+        let volume = self.transferable(name)?;
+        if is_disk(&volume) && backup::is_placeholder(&volume.object) {
+            return Err(Refusal::AwaitsRestore(name.to_owned()).into());
+        }
         if backup::awaits_restore(&volume.object) {
             self.refuse_if_swapping(&volume)?;
         }
@@ -117,8 +131,12 @@ impl VolumeOps {
 
     pub async fn inspect(&self, name: &str) -> Result<VolumeUsage, VolumeError> {
         self.sync().await?;
-        let volume = self.provisioned(name)?;
-        self.measure(node_of(&volume), &volume, agent::Detail::Size).await
+        let volume = self.transferable(name)?;
+        if is_disk(&volume) && backup::is_placeholder(&volume.object) {
+            return Ok(VolumeUsage::default());
+        }
+        let opened = self.open(volume, None).await?;
+        self.measure(node_of(&opened.volume), &opened.volume, agent::Detail::Size).await
     }
 
     /// `rest` yields the parts of the archive after that in `first`.
@@ -131,9 +149,13 @@ impl VolumeOps {
         let operation = Operation::begin(caller, Action::Import { replace: first.replace }, false);
         self.sync().await?;
         let fence = self.ops().store().revision();
-        let volume = self.provisioned(&first.volume)?;
+        let volume = self.transferable(&first.volume)?;
         refuse_if_busy(&volume)?;
         let mut header = WriteVolumeRequest { replace: first.replace, fence, data: first.data, ..Default::default() };
+        if is_disk(&volume) {
+            self.admit(&operation, std::slice::from_ref(&volume), node_of(&volume), &|_| ()).await?;
+            return self.import_to_disk(volume, &first.node, header, rest).await;
+        }
         let node = if first.node.is_empty() { node_of(&volume) } else { &first.node };
         let mut loss = None;
         if node != node_of(&volume) {
@@ -146,6 +168,30 @@ impl VolumeOps {
         self.admit(&operation, volumes, node, &|object| abandon::assign(object, node, contents)).await?;
         let summary = self.write(node, &volume, None, header, rest).await?;
         self.commit_contents(volumes, node, loss, contents).await?;
+        Ok(summary)
+    }
+
+    async fn import_to_disk(
+        &self,
+        volume: Volume,
+        preferred_node: &str,
+        header: WriteVolumeRequest,
+        rest: impl Stream<Item = bytes::Bytes> + Send + 'static,
+    ) -> Result<VolumeSummary, VolumeError> {
+        let opened = self.open(volume, Some(preferred_node)).await?;
+        let volume = &opened.volume;
+        let node = node_of(volume);
+        if let Some(other) = self.other_users(volume, node).pop() {
+            return Err(Refusal::MountedElsewhere { claim: claim_name(volume), node: other }.into());
+        }
+        let summary = self.write(node, volume, None, header, rest).await?;
+        self.transact(|transaction| {
+            let current = self.transferable(volume.name())?;
+            transaction.update(&current, |object| abandon::assign(object, node, abandon::Contents::Imported))?;
+            transaction.event(&current, "VolumeImported", format!("Imported an archive on node {node}"), false);
+            Ok(())
+        })
+        .await?;
         Ok(summary)
     }
 
@@ -333,6 +379,24 @@ impl VolumeOps {
         Ok(())
     }
 
+    /// A provisioned volume, or a CSI volume with a file system.
+    fn transferable(&self, name: &str) -> Result<Volume, VolumeError> {
+        let store = self.ops().store();
+        let Some(volume) = reader::get::<PersistentVolume>(store, "", name).filter(is_disk) else {
+            return self.provisioned(name);
+        };
+        if store.feature_level() < storage::csi::TRANSFER_LEVEL {
+            return Err(Refusal::NeedsLevel.into());
+        }
+        if storage::csi::is_block(&volume.object) {
+            return Err(Refusal::Block(name.to_owned()).into());
+        }
+        if storage::awaits_deletion(&volume.object) {
+            return Err(Refusal::Deleting(name.to_owned()).into());
+        }
+        Ok(volume)
+    }
+
     fn provisioned(&self, name: &str) -> Result<Volume, VolumeError> {
         let volume = reader::get::<PersistentVolume>(self.ops().store(), "", name);
         let volume = volume.ok_or_else(|| ApiError::not_found(Resource::PersistentVolume, name))?;
@@ -365,25 +429,18 @@ impl VolumeOps {
         reader::get::<Node>(self.ops().store(), "", name).map(|node| node.object)
     }
 
-    /// Builds and commits a transaction, and builds it again after a conflict.
     async fn transact<T>(
         &self,
         build: impl Fn(&mut Transaction<'_>) -> Result<T, VolumeError>,
     ) -> Result<T, VolumeError> {
-        for _ in 0..trellis_apiserver::ops::WRITE_ATTEMPTS {
-            let mut transaction = Transaction::new(self.ops());
-            let value = build(&mut transaction)?;
-            if transaction.commit().await? {
-                return Ok(value);
-            }
-            self.ops().backend().read_barrier().await?;
-        }
-        Err(ApiError::Precondition("the volume or its Pods keep changing; try again".to_owned()).into())
+        transaction::transact(self.ops(), build).await
     }
 }
 
+/// A disk has a node only once it is [opened](VolumeOps::open).
 fn node_of(volume: &Volume) -> &str {
-    storage::provisioned_on(&volume.object).unwrap_or_default()
+    let object = &volume.object;
+    storage::provisioned_on(object).or_else(|| storage::csi::transfer_node(object)).unwrap_or_default()
 }
 
 /// The namespace and name in `spec.claimRef`.

@@ -54,7 +54,8 @@ pub async fn run(ops: VolumeOps, leadership: watch::Receiver<Leadership>, stop: 
 async fn lead(ops: VolumeOps) {
     let changed = Notify::new();
     let owners = super::trash::owners::run(&ops);
-    tokio::join!(supervise(&ops, &changed), cleanup::run(&ops, &changed), super::restore::lead(&ops), owners);
+    let requests = super::disks::expire_requests(&ops);
+    tokio::join!(supervise(&ops, &changed), cleanup::run(&ops, &changed), super::restore::lead(&ops), owners, requests);
 }
 
 /// Keeps one task for each move, and drops that of a cancelled move.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use k8s_openapi::api::core::v1::{Node, NodeSelectorRequirement, NodeSelectorTerm, Pod};
+use k8s_openapi::api::storage::v1::StorageClass;
 use trellis_base::reader::is_ready;
 use trellis_controllers::reconcile::Item;
 use trellis_controllers::scheduler::{Decision, Scheduler};
@@ -138,21 +139,26 @@ pub(super) fn check_location(snapshot: &Snapshot, group: &Group, name: &str) -> 
         return Err(Refusal::NotReady(name.to_owned()));
     }
     check_capable(name, Some(node))?;
-    let labels = node.metadata.labels.clone().unwrap_or_default();
     for volume in &group.volumes {
         check_directory(&snapshot.volumes, volume, name)?;
         let class = storage::volume_class(&volume.object);
         let found = snapshot.classes.iter().find(|candidate| candidate.name() == class);
-        let terms = found.and_then(|class| class.object.allowed_topologies.as_deref()).unwrap_or_default();
-        let allowed = terms.iter().any(|term| {
-            let mut all = term.match_label_expressions.iter().flatten();
-            all.all(|wanted| labels.get(&wanted.key).is_some_and(|value| wanted.values.contains(value)))
-        });
-        if !terms.is_empty() && !allowed {
+        if found.is_some_and(|class| !allows(&class.object, node)) {
             return Err(Refusal::Topology { class: class.to_owned(), node: name.to_owned() });
         }
     }
     Ok(())
+}
+
+/// Whether the class's `allowedTopologies` include the node.
+pub(super) fn allows(class: &StorageClass, node: &Node) -> bool {
+    let labels = node.metadata.labels.clone().unwrap_or_default();
+    let terms = class.allowed_topologies.as_deref().unwrap_or_default();
+    let allowed = terms.iter().any(|term| {
+        let mut all = term.match_label_expressions.iter().flatten();
+        all.all(|wanted| labels.get(&wanted.key).is_some_and(|value| wanted.values.contains(value)))
+    });
+    terms.is_empty() || allowed
 }
 
 fn check_target(snapshot: &Snapshot, group: &Group, name: &str) -> Result<(), Refusal> {

@@ -8,7 +8,7 @@ use trellis_model::names::event_name;
 use trellis_model::{Resource, Typed};
 use trellis_store::{Command, Op, Outcome, When};
 
-use super::Volume;
+use super::{Volume, VolumeError};
 
 const COMPONENT: &str = "volume-mover";
 
@@ -66,6 +66,19 @@ impl<'a> Transaction<'a> {
         self.writes.push(op);
     }
 
+    /// The transaction fails if the object exists.
+    pub fn create<T: Typed>(&mut self, object: T) -> Result<(), ApiError> {
+        let prepared = self.ops.admission().prepare_create(object.into(), Now::read().wall)?;
+        self.writes.push(Op::Put { key: prepared.key, when: When::Absent, object: prepared.stored });
+        Ok(())
+    }
+
+    /// Ignores the object's finalizers. The transaction fails if it has changed since it was read.
+    pub fn delete<T: Typed>(&mut self, item: &Item<T>) {
+        let key = key_of(T::RESOURCE, item.namespace(), item.name());
+        self.writes.push(Op::Delete { key, when: When::Revision(item.revision) });
+    }
+
     /// Removes a Pod without waiting for its node.
     pub fn remove(&mut self, pod: &Item<Pod>) {
         let key = key_of(Resource::Pod, pod.namespace(), pod.name());
@@ -100,6 +113,22 @@ impl<'a> Transaction<'a> {
         self.ops.admission().extend(&mut self.writes)?;
         Ok(propose(self.ops, self.writes).await?.is_some())
     }
+}
+
+/// Builds and commits a transaction, and builds it again after a conflict.
+pub(super) async fn transact<T>(
+    ops: &Ops,
+    build: impl Fn(&mut Transaction<'_>) -> Result<T, VolumeError>,
+) -> Result<T, VolumeError> {
+    for _ in 0..trellis_apiserver::ops::WRITE_ATTEMPTS {
+        let mut transaction = Transaction::new(ops);
+        let value = build(&mut transaction)?;
+        if transaction.commit().await? {
+            return Ok(value);
+        }
+        ops.backend().read_barrier().await?;
+    }
+    Err(ApiError::Precondition("the volume or its Pods keep changing; try again".to_owned()).into())
 }
 
 /// Returns the revision of each operation, or `None` after a conflict.

@@ -8,9 +8,9 @@ use trellis_proto::api::restore_checks_server::RestoreChecks;
 use trellis_proto::api::restore_volume::State;
 use trellis_proto::api::restores_server::Restores;
 use trellis_proto::api::{
-    BeginRestoreRequest, CancelRestoreRequest, CheckOriginReply, CheckOriginRequest, CheckSpaceReply,
-    CheckSpaceRequest, GetRestoreRequest, ListStagedReply, ListStagedRequest, RestoreStatus, StageRestoreRequest,
-    VolumeSummary,
+    BeginRestoreRequest, CancelRestoreRequest, CheckDiskReply, CheckDiskRequest, CheckOriginReply, CheckOriginRequest,
+    CheckSpaceReply, CheckSpaceRequest, GetRestoreRequest, ListStagedReply, ListStagedRequest, ProvisionVolumeReply,
+    ProvisionVolumeRequest, RestoreStatus, StageRestoreRequest, VolumeSummary,
 };
 use trellis_proto::identity::Identity;
 use trellis_storage::volumes::{CONTENT, LOCATION, MAX_VOLUMES_PER_RESTORE};
@@ -81,6 +81,14 @@ impl Restores for VolumesService {
         self.visible_status(&caller).await.map(|status| Response::new(RestoreStatus { id: begun.id, ..status }))
     }
 
+    async fn provision(
+        &self,
+        request: Request<ProvisionVolumeRequest>,
+    ) -> Result<Response<ProvisionVolumeReply>, Status> {
+        let (_, _permit) = self.limits.trusted(&request, "provisioning a volume for a restore")?;
+        self.volumes.provision_for_restore(request.get_ref()).await.map(Response::new).map_err(volume_status)
+    }
+
     async fn stage(&self, request: Request<Streaming<StageRestoreRequest>>) -> Result<Response<VolumeSummary>, Status> {
         let (caller, _permit) = self.caller(&request)?;
         let mut messages = request.into_inner();
@@ -120,6 +128,15 @@ impl Restores for VolumesService {
             return Err(Status::permission_denied("only a node agent can list its staged volumes"));
         };
         self.volumes.staged_on(&node).await.map_err(volume_status).map(Response::new)
+    }
+
+    async fn check_disk(&self, request: Request<CheckDiskRequest>) -> Result<Response<CheckDiskReply>, Status> {
+        let (caller, _permit) = self.limits.watch(&request)?;
+        let Caller::Peer(Identity::Agent(node)) = caller else {
+            return Err(Status::permission_denied("only a node agent can ask about its disks"));
+        };
+        let is_needed_elsewhere = self.volumes.is_needed_elsewhere(&request.get_ref().volume, &node);
+        Ok(Response::new(CheckDiskReply { is_needed_elsewhere }))
     }
 }
 

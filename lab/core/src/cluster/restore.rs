@@ -5,7 +5,7 @@
 //! for the volumes, when all nodes are Ready.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs::{self, File},
     io::{self, IsTerminal as _, Read, Seek as _, Write},
     os::unix::fs::{DirBuilderExt as _, FileTypeExt as _},
@@ -15,7 +15,13 @@ use std::{
 
 use ipnetwork::Ipv4Network;
 use serde_json::Value;
-use trellis_model::Resource;
+use trellis_client::object::Named;
+use trellis_model::{
+    Resource,
+    backup::awaits_restore,
+    k8s_openapi::api::{core::v1::PersistentVolume, storage::v1::StorageClass},
+    storage,
+};
 use trellis_proto::{client::request_id, file, node_config::Role, recovery};
 
 use super::up::common;
@@ -43,6 +49,8 @@ pub struct Staged {
     copy: Option<File>,
     /// The nodes of the volumes whose data the backup has.
     volume_nodes: BTreeSet<String>,
+    /// Also true if all of them are CSI volumes, which have no node.
+    has_volumes: bool,
 }
 
 impl Staged {
@@ -60,6 +68,7 @@ impl Staged {
             backup: backup.to_owned(),
             copy: None,
             volume_nodes: BTreeSet::new(),
+            has_volumes: false,
         };
         let mut command = Command::new(trellis);
         command.args(["cluster", "restore", "--no-start", "-o", "json", "--advertise-address"]);
@@ -92,13 +101,16 @@ impl Staged {
         }
         let volumes = described["volumes"].as_array().into_iter().flatten();
         let included = volumes.filter(|volume| volume["included"] == true);
+        staged.has_volumes = included.clone().next().is_some();
         staged.volume_nodes = included.filter_map(|volume| Some(volume["node"].as_str()?.to_owned())).collect();
+        staged.volume_nodes.remove("");
         Ok(staged)
     }
 
     /// Writes the backup's volumes to the nodes, and names the volumes that it does not have.
-    pub(super) fn restore_volumes(&self, api: &Api, layout: &Layout, topology: &Topology) -> Result<()> {
-        if self.volume_nodes.is_empty() {
+    /// The lab's storage must be set up; `driver` is that of its network disks.
+    pub(crate) fn restore_volumes(&self, api: &Api, layout: &Layout, topology: &Topology, driver: &str) -> Result<()> {
+        if !self.has_volumes {
             return warn_about_volumes(api);
         }
         let workers = topology.nodes.iter().filter(|node| node.roles.contains(&Role::Worker));
@@ -116,6 +128,12 @@ impl Staged {
         for (old, new) in map_nodes(&self.volume_nodes, &workers) {
             eprintln!("the lab has no worker {old}; its volumes go to {new}");
             command.arg("--map-node").arg(format!("{old}={new}"));
+        }
+        for (old, new) in map_classes(&api.list_typed()?, &api.list_typed()?, driver) {
+            if old != new {
+                eprintln!("the lab has no driver for StorageClass {old:?}; its volumes go to {new}");
+            }
+            command.arg(format!("--map-class={old}={new}"));
         }
         command.arg("--").arg(&self.backup);
         if let Some(copy) = &self.copy {
@@ -195,6 +213,21 @@ fn map_nodes<'a>(saved: &'a BTreeSet<String>, workers: &[&'a str]) -> Vec<(&'a s
     candidates.sort_by_key(|worker| saved.contains(*worker));
     let missing = saved.iter().map(String::as_str).filter(|node| !workers.contains(node));
     missing.zip(candidates.into_iter().cycle()).collect()
+}
+
+/// A lab has none of the backup's disks. Each gets a new volume in its own class if the lab serves that, and else in the
+/// default class.
+fn map_classes(volumes: &[PersistentVolume], classes: &[StorageClass], driver: &str) -> BTreeMap<String, String> {
+    let is_served =
+        |class: &&StorageClass| class.provisioner == driver || storage::is_local_provisioner(&class.provisioner);
+    let served: Vec<&StorageClass> = classes.iter().filter(is_served).collect();
+    let default = served.iter().find(|class| class.annotation(storage::IS_DEFAULT_CLASS) == Some("true"));
+    let disks = volumes.iter().filter(|volume| storage::csi::source(volume).is_some() && awaits_restore(volume));
+    let map = |old: &str| {
+        let new = served.iter().find(|class| class.name() == old).or(default).or(served.first())?;
+        Some((old.to_owned(), new.name().to_owned()))
+    };
+    disks.map(storage::volume_class).filter_map(map).collect()
 }
 
 fn copy_tree(from: &Path, to: &Path) -> std::io::Result<()> {

@@ -108,11 +108,12 @@ pub fn bring_up_from(
     wait_ready(&api, topology, progress)?;
     progress.now("waiting for the members to vote");
     wait_for_voters(&api, &topology.control_planes().map(|node| node.name.as_str()).collect::<Vec<_>>())?;
-    let Some(staged) = backup else { return Ok(()) };
+    if backup.is_none() {
+        return Ok(());
+    }
     // The CLI needs the terminal for its passphrase and its progress bar.
     progress.finish();
-    super::restore::print_access(&layout.node(&first.name))?;
-    staged.restore_volumes(&api, layout, topology)
+    super::restore::print_access(&layout.node(&first.name))
 }
 
 pub(crate) fn wait_for_agents(api: &Api, topology: &Topology) -> Result<()> {

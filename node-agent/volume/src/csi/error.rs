@@ -32,6 +32,10 @@ pub enum CsiError {
     Replaced,
     #[error("another volume of the Pod is also named {0:?}")]
     SameDirectory(String),
+    #[error(
+        "a cancelled restore has left the volume empty; repeat the restore, use `trellis volume import`, or delete the claim"
+    )]
+    NeverRestored,
     #[error("it is not a CSI volume")]
     NotCsi,
     #[error("CSI driver {driver} does not support {mode} volumes; see volumeLifecycleModes of its CSIDriver object")]
@@ -65,6 +69,11 @@ pub enum CsiError {
 }
 
 impl CsiError {
+    /// Whether the volume is still on its way to this node, and no driver has reported a failure.
+    pub(crate) fn is_attaching(&self) -> bool {
+        matches!(self, Self::Unregistered(_) | Self::AssignedElsewhere(_) | Self::Unassigned | Self::NotAttached { .. })
+    }
+
     /// Whether this is an ordinary delay, which usually ends within seconds.
     pub(super) fn is_waiting(&self) -> bool {
         matches!(

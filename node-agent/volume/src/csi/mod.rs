@@ -5,6 +5,7 @@
 //! | `registration` | Finds node plugins in `plugins_registry` |
 //! | `source` | Reads from the API what a driver is told about a volume |
 //! | `mounter` | Stages, publishes, unpublishes and unstages |
+//! | `loan` | Mounts a volume for a transfer |
 //! | `record` | What was asked of the drivers, on disk, and the kubelet's directory layout |
 //! | `report` | The CSINode, and the Node's topology labels and `volumesInUse` |
 //! | `maintenance` | Expansion and periodic republishing |
@@ -13,6 +14,7 @@
 //! Unlike a local volume, a CSI volume has no link in the Pod's directory. After a reboot it would lead to an empty one.
 
 mod error;
+mod loan;
 mod maintenance;
 mod mounter;
 mod plugin;
@@ -35,12 +37,15 @@ use tokio::time::Instant;
 use trellis_proto::client::Connection;
 
 pub use self::error::CsiError;
+use self::loan::Loans;
+pub(crate) use self::loan::{Access, Lent};
 use self::mounter::{Mounter, Target};
 use self::plugin::Plugins;
 pub use self::record::detach_all;
 pub use self::shutdown::Shutdown;
 use self::source::Source;
 use crate::api::Note;
+use crate::kubelet::locked;
 
 /// How long one attempt waits for a driver or an attachment before the Pod gets an Event.
 const WAIT_LIMIT: Duration = Duration::from_secs(10);
@@ -57,6 +62,7 @@ pub struct Csi {
     kubelet_dir: PathBuf,
     plugins: Plugins,
     mounter: Mounter,
+    loans: Loans,
     /// Held from reading the volumes in use until the Node shows them.
     reporting: tokio::sync::Mutex<()>,
     /// A volume may have lost its last Pod.
@@ -72,6 +78,7 @@ impl Csi {
             kubelet_dir: kubelet_dir.to_owned(),
             plugins: Plugins::default(),
             mounter: Mounter::open(data_dir, kubelet_dir),
+            loans: Loans::default(),
             reporting: tokio::sync::Mutex::default(),
             released: Notify::new(),
         })
@@ -99,7 +106,11 @@ impl Csi {
 
     /// The uids of all Pods that have a volume to unpublish.
     pub fn pods(&self) -> BTreeSet<String> {
-        self.mounter.records.pods()
+        let mut uids = self.mounter.records.pods();
+        for loan in locked(&self.loans).values() {
+            uids.remove(&loan.uid);
+        }
+        uids
     }
 
     /// Makes sure that a volume is mounted. If it is, neither the driver nor the control plane is asked.
@@ -110,7 +121,9 @@ impl Csi {
         volume: &Volume,
         is_wanted: impl Fn() -> bool,
     ) -> Result<Option<Note>, CsiError> {
-        if self.mounter.is_ready(pod.metadata.uid.as_deref().unwrap_or_default(), &volume.name).await? {
+        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        if self.mounter.is_ready(uid, &volume.name).await? {
+            self.check_restore(uid, &volume.name).await?;
             return Ok(None);
         }
         let (deadline, mut pause) = (Instant::now() + WAIT_LIMIT, FIRST_POLL);
@@ -119,6 +132,7 @@ impl Csi {
                 Err(error) if error.is_waiting() && Instant::now() < deadline && is_wanted() => {}
                 Err(error) => return Err(error),
                 Ok((source, target)) => {
+                    self.check_restore(uid, &volume.name).await?;
                     // Some drivers can grow a volume only while it is idle. A failure is retried and reported later.
                     if let Err(error) = self.expand_if_pending(pod, &volume.name, &source).await {
                         tracing::debug!(%error, volume = volume.name, "cannot expand a volume before its first use");
@@ -133,17 +147,22 @@ impl Csi {
 
     async fn publish(&self, pod: &Pod, volume: &Volume) -> Result<(Source, Target), CsiError> {
         let source = Source::read(&self.conn, pod, volume).await?;
+        source.refuse_without_data()?;
         let plugin = self.plugins.get(&source.id.driver)?;
         // Reporting a volume that is another node's would keep that node from giving it to a third.
         source.permission(&self.conn, &self.node).await?;
-        let reservation =
-            self.mounter.reserve(&source.id, source.publication(pod, volume), source.is_once_pod()).await?;
+        let reservation = self.mounter.reserve(&source.id, source.publication(pod, volume), source.is_once_pod()).await;
+        if matches!(reservation, Err(CsiError::InUse)) {
+            self.recall(&source.id);
+        }
+        let reservation = reservation?;
         let published = async {
             self.report_usage().await?;
             let current = Source::read(&self.conn, pod, volume).await?;
             if current.id != source.id {
                 return Err(CsiError::Replaced);
             }
+            current.refuse_without_data()?;
             let permission = current.permission(&self.conn, &self.node).await?;
             let parameters = current.parameters(&self.conn, pod, &plugin, permission).await?;
             let target = self.mounter.publish(&reservation, &plugin, &self.node, parameters).await?;
@@ -159,6 +178,7 @@ impl Csi {
     pub async fn unmount_all(&self, pod_uid: &str) -> Result<(), CsiError> {
         let mut outcome = Ok(());
         for id in self.mounter.records.used_by(pod_uid) {
+            self.recall_shared_mount(&id);
             outcome = outcome.and(self.mounter.unpublish(&id, pod_uid, &self.plugins).await);
             self.released.notify_one();
         }

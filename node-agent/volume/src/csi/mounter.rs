@@ -20,6 +20,7 @@ use trellis_proto::csi::node::{
 };
 
 use super::CsiError;
+use super::loan;
 use super::plugin::{Plugin, Plugins, is_final};
 use super::record::{Publication, Record, Records, State, VolumeId};
 use crate::ownership;
@@ -71,6 +72,23 @@ pub(super) struct Reservation<'a> {
     index: usize,
 }
 
+impl Reservation<'_> {
+    pub fn target_path(&self) -> PathBuf {
+        self.record.target_path(&self.record.publications[self.index])
+    }
+
+    /// Where a Pod has the volume mounted, under this [`Record::epoch`].
+    pub async fn mount_of_pod(&self, epoch: &str) -> Result<Option<PathBuf>, CsiError> {
+        let record = &self.record;
+        let table = MountTable::read(record).await?;
+        let mut live = record.publications.iter().filter(|one| one.is_mount && table.is_live(record, one));
+        match live.find(|one| one.name != loan::NAME) {
+            Some(stale) if record.epoch != epoch => Err(CsiError::StaleMount(stale.pod.clone())),
+            found => Ok(found.map(|one| record.target_path(one))),
+        }
+    }
+}
+
 impl Drop for Reservation<'_> {
     fn drop(&mut self) {
         self.mounter.reserved.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.lock.id);
@@ -99,6 +117,11 @@ impl Mounter {
         Ok(MountTable::read(&record).await?.is_live(&record, &publication))
     }
 
+    /// Whether the driver has published a Pod's volume as a mount.
+    pub fn is_mount(&self, pod: &str, name: &str) -> bool {
+        self.records.find(pod, name).is_some_and(|(_, publication)| publication.is_mount)
+    }
+
     pub async fn reserve(
         &self,
         id: &VolumeId,
@@ -111,12 +134,20 @@ impl Mounter {
             return Err(CsiError::SameDirectory(publication.directory));
         }
         let mut record = self.records.get(id).unwrap_or_else(|| Record::new(id, &self.kubelet_dir));
-        if is_once_pod && record.publications.iter().any(|other| other.pod != publication.pod) {
+        // A loan that uses the Pod's own mount stays reserved.
+        let is_rival = |other: &Publication| {
+            other.pod != publication.pod && (other.name != loan::NAME || other.state != State::Reserved)
+        };
+        if is_once_pod && record.publications.iter().any(is_rival) {
             return Err(CsiError::InUse);
         }
         let known = record.publications.iter().position(|other| other.is(&publication.pod, &publication.name));
         let index = known.unwrap_or(record.publications.len());
+        let is_writing_loan = publication.name == loan::NAME && publication.fence_seconds.is_none();
         record.publications.extend(known.is_none().then_some(publication));
+        if is_writing_loan {
+            record.publications[index].fence_seconds = None;
+        }
         record.update_fence();
         self.records.save(&record).await?;
         self.reserved.lock().unwrap_or_else(PoisonError::into_inner).insert(id.clone());

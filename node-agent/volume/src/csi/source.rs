@@ -9,7 +9,7 @@ use k8s_openapi::api::storage::v1::{CSIDriver, CSIDriverSpec, TokenRequest, Volu
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use trellis_model::storage::{self, csi};
-use trellis_model::{node_loss, service_account};
+use trellis_model::{backup, node_loss, service_account};
 use trellis_proto::api::ObjectKey;
 use trellis_proto::api::access_client::AccessClient;
 use trellis_proto::client::Connection;
@@ -39,7 +39,7 @@ pub(super) struct Source {
 /// The control plane's consent to the use of a volume on this node.
 #[derive(Default)]
 pub(super) struct Permission {
-    epoch: String,
+    pub epoch: String,
     publish_context: BTreeMap<String, String>,
 }
 
@@ -58,9 +58,31 @@ impl Source {
         Ok(source)
     }
 
+    /// Without a Pod or a claim.
+    pub async fn of_transfer(conn: &Connection, volume: PersistentVolume) -> Result<Self, CsiError> {
+        let mut source = Self::persistent(&Pod::default(), (PersistentVolumeClaim::default(), volume))?;
+        source.read_only = source.spec.read_only == Some(true);
+        source.driver = find(conn, &storage_key("CSIDriver", &source.id.driver)).await?;
+        Ok(source)
+    }
+
+    /// Keeps Pods off a volume that a restore has yet to fill.
+    pub fn refuse_without_data(&self) -> Result<(), CsiError> {
+        let Some(volume) = self.volume() else { return Ok(()) };
+        if backup::awaits_restore(volume) {
+            return Err(MountError::RestorePending(volume.metadata.name.clone().unwrap_or_default()).into());
+        }
+        if backup::is_placeholder(volume) { Err(CsiError::NeverRestored) } else { Ok(()) }
+    }
+
+    pub fn needs_tokens(&self) -> bool {
+        let requests = self.driver.as_ref().and_then(|driver| driver.spec.token_requests.as_ref());
+        requests.is_some_and(|requests| !requests.is_empty())
+    }
+
     fn persistent(pod: &Pod, (claim, volume): (PersistentVolumeClaim, PersistentVolume)) -> Result<Self, CsiError> {
         let spec = csi::source(&volume).ok_or(CsiError::NotCsi)?.clone();
-        if volume.spec.as_ref().and_then(|spec| spec.volume_mode.as_deref()) == Some("Block") {
+        if csi::is_block(&volume) {
             return Err(MountError::Block.into());
         }
         // Volumes of the Pod that name the same claim share one mount.
@@ -88,7 +110,7 @@ impl Source {
         Ok(Self { id, spec, persistent: None, driver: None, read_only: inline.read_only == Some(true) })
     }
 
-    fn volume(&self) -> Option<&PersistentVolume> {
+    pub fn volume(&self) -> Option<&PersistentVolume> {
         self.persistent.as_ref().map(|(_, volume)| volume)
     }
 

@@ -107,6 +107,10 @@ impl Location {
 
     /// An existing directory on the file system that holds the volume, or would hold it.
     pub(crate) fn file_system(&self) -> &Path {
+        // A CSI volume's space is its application's, so copies of it go to the data directory.
+        if self.path.starts_with("/proc/self/fd") {
+            return self.store.pods.parent().unwrap_or(&self.store.pods);
+        }
         self.path.ancestors().skip(1).find(|path| path.is_dir()).unwrap_or(&self.path)
     }
 }

@@ -9,6 +9,7 @@ use trellis_proto::client::Connection;
 
 use super::gate::Gate;
 use crate::api::Note;
+use crate::csi::Csi;
 
 /// The node on which transfers run.
 pub struct Context {
@@ -52,6 +53,11 @@ pub trait Agent: Send + Sync {
 
     /// The directory with the Pod's links to its persistent volumes.
     fn volumes_dir(&self, uid: &str) -> PathBuf;
+
+    /// The node's CSI volumes, if it can mount any.
+    fn csi(&self) -> Option<Arc<Csi>> {
+        None
+    }
 
     /// Asks the Pod to stop until its volumes are released. The request can be lost, so callers repeat it.
     fn suspend(&self, uid: &str);

@@ -10,6 +10,7 @@ use trellis_sandbox::SandboxError;
 use super::archive::ArchiveError;
 use super::space_guard::Shortage;
 use super::trash::PolicyError;
+use crate::csi::CsiError;
 use crate::store::StoreError;
 
 #[derive(Debug, thiserror::Error)]
@@ -48,6 +49,10 @@ pub(super) enum TransferError {
     StalledWhileFrozen(u64),
     #[error("the disk of {} is running out of space, so the local copy was deleted; try again", .0.display())]
     CopyEvicted(PathBuf),
+    #[error("a Pod needs the disk of volume {0}, so the read was given up; try again")]
+    Recalled(String),
+    #[error(transparent)]
+    Csi(#[from] CsiError),
     #[error("the other side disconnected")]
     Disconnected,
     #[error("the node agent is shutting down")]

@@ -7,6 +7,7 @@ pub mod archive;
 mod capture;
 mod chunks;
 mod context;
+mod disk;
 mod error;
 mod fence;
 mod freeze;

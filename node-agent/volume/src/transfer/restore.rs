@@ -1,5 +1,6 @@
 //! This node's steps of a restore. Each can be repeated.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,8 +19,9 @@ use super::fence::Fence;
 use super::gate::Key;
 use super::trash::room::Replaced;
 use super::volume::{User, Volume};
-use super::{freeze, trash, write};
-use crate::store::{Holder, Location, Owner, Replacement, Store, TrashReason};
+use super::{disk, freeze, trash, write};
+use crate::csi::Lent;
+use crate::store::{Disk, Holder, Location, Owner, Replacement, Store, TrashReason};
 use crate::{arrival, departure, reuse};
 
 /// How often staged data is compared with the restore in progress.
@@ -39,6 +41,9 @@ impl Job {
         self,
         archive: impl Stream<Item = Result<Bytes, Status>> + Unpin,
     ) -> Result<Summary, TransferError> {
+        if let Some(lent) = self.volume.disk {
+            return disk::stage(lent, self.owner.restore_id, archive).await;
+        }
         let (chunks, received) = mpsc::channel(4);
         let (ctx, location) = (Arc::clone(&self.ctx), self.volume.location.clone());
         let replaced = Replaced::ask(&ctx.conn).await;
@@ -65,6 +70,9 @@ impl Job {
 
     /// Returns the Pods that are still running.
     pub async fn hold(self) -> Result<Vec<String>, TransferError> {
+        if let Some(lent) = self.volume.disk.clone() {
+            return self.with_held_disk(lent, |job, _| job.suspend_users()).await;
+        }
         self.with_replacement(|job, replacement| {
             // Refused now, the restore can still be cancelled.
             job.volume.location.check_no_submounts()?;
@@ -75,6 +83,13 @@ impl Job {
     }
 
     pub async fn swap(self) -> Result<(), TransferError> {
+        if let Some(lent) = self.volume.disk.clone() {
+            let swap = |job: &Self, disk: &Disk| match job.suspend_users()?.pop() {
+                Some(pod) => Err(TransferError::InUse(pod)),
+                None => Ok(disk.swap(&job.owner.restore_id)?),
+            };
+            return self.with_held_disk(lent, swap).await;
+        }
         let disposal = trash::disposal(&self.ctx.conn, &self.volume.object, TrashReason::Restore).await?;
         self.with_replacement(move |job, replacement| {
             let (store, object) = (Store::new(&job.ctx.data_dir), &job.volume.object);
@@ -93,7 +108,32 @@ impl Job {
     }
 
     pub async fn release(self) -> Result<(), TransferError> {
-        release(&self.ctx, self.volume.location, self.owner).await
+        let Some(lent) = self.volume.disk else { return release(&self.ctx, self.volume.location, self.owner).await };
+        blocking(move || Ok(lent.disk.release(&self.owner.restore_id)?)).await?;
+        wake_pods(&self.ctx);
+        Ok(())
+    }
+
+    /// Like [`Self::with_replacement`], for a CSI volume, which it closes first.
+    async fn with_held_disk<T: Send + 'static>(
+        self,
+        lent: Arc<Lent>,
+        step: impl FnOnce(&Self, &Disk) -> Result<T, TransferError> + Send + 'static,
+    ) -> Result<T, TransferError> {
+        let _locks = self.ctx.gate.lock(self.keys()).await?;
+        blocking(move || {
+            self.volume.location.check_no_submounts()?;
+            if lent.disk.hold(&self.owner.restore_id)? {
+                step(&self, &lent.disk)
+            } else {
+                Err(TransferError::NotStaged)
+            }
+        })
+        .await
+    }
+
+    fn keys(&self) -> BTreeSet<Key> {
+        Key::claim(&self.volume.object).into_iter().chain([Key::volume(&self.volume.object)]).collect()
     }
 
     /// Runs `step` while no Pod links the volume or starts a container on it.
@@ -101,8 +141,7 @@ impl Job {
         self,
         step: impl FnOnce(&Self, Replacement) -> Result<T, TransferError> + Send + 'static,
     ) -> Result<T, TransferError> {
-        let keys = Key::claim(&self.volume.object).into_iter().chain([Key::volume(&self.volume.object)]).collect();
-        let _locks = self.ctx.gate.lock(keys).await?;
+        let _locks = self.ctx.gate.lock(self.keys()).await?;
         blocking(move || {
             self.volume.location.check_disk()?;
             let replacement = self.volume.location.replacement()?.filter(|found| found.owner == self.owner);
@@ -149,10 +188,14 @@ async fn release(ctx: &Context, location: Location, owner: Owner) -> Result<(), 
     })
     .await?;
     tokio::task::spawn_blocking(move || unused.into_iter().for_each(Holder::dispose_or_warn));
+    wake_pods(ctx);
+    Ok(())
+}
+
+fn wake_pods(ctx: &Context) {
     for view in pods_with_claims(ctx) {
         ctx.agent.volumes_released(view.uid());
     }
-    Ok(())
 }
 
 /// Blocks.
@@ -160,7 +203,7 @@ pub(super) fn survey(ctx: &Context, volumes: &[Bytes]) -> Result<SurveyReply, Tr
     let (store, mut reply) = (Store::new(&ctx.data_dir), SurveyReply::default());
     for json in volumes {
         // One unusable PersistentVolume must not hide the others.
-        let Ok(Volume { object, location }) = Volume::decode(ctx, json) else {
+        let Ok(Volume { object, location, .. }) = Volume::decode(ctx, json) else {
             reply.copies.push(VolumeCopy::default());
             continue;
         };

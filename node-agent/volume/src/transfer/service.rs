@@ -7,7 +7,8 @@ mod trash;
 
 use std::sync::Arc;
 
-use futures::stream::{self, BoxStream, StreamExt as _};
+use bytes::Bytes;
+use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status, Streaming};
@@ -21,12 +22,14 @@ use trellis_proto::trash::{Attachment as _, LiveCopy};
 
 use super::archive::{self, ArchiveError, Summary};
 use super::context::Context;
+use super::disk::{self, Recall};
 use super::error::{TransferError, blocking};
 use super::fence::Fence;
 use super::read::{self, Users};
 use super::trash::room::{self, Replaced};
 use super::volume::Volume;
 use super::{capture, space, write};
+use crate::csi::Access;
 use crate::store::StoreError;
 
 /// Each holds a blocking thread and a few MB.
@@ -56,6 +59,24 @@ impl Service {
         Volume::decode(&self.ctx, json).map_err(|error| Status::invalid_argument(error.to_string()))
     }
 
+    /// Like [`Self::decode`], and mounts a CSI volume. ABORTED means that its attachment is not finished.
+    async fn open(&self, json: &[u8], access: Access) -> Result<Volume, Status> {
+        Volume::open(&self.ctx, json, access).await.map_err(|error| {
+            let TransferError::Csi(cause) = &error else { return Status::invalid_argument(error.to_string()) };
+            let code = if cause.is_attaching() { Code::Aborted } else { Code::FailedPrecondition };
+            let message = format!("cannot mount the volume on node {}: {cause}", self.ctx.node_name);
+            trellis_proto::status::with_details(code, message, "Conflict", Vec::new())
+        })
+    }
+
+    async fn open_for_reading(&self, volumes: &[Bytes]) -> Result<Vec<Volume>, Status> {
+        let mut opened = Vec::new();
+        for json in volumes {
+            opened.push(self.open(json, Access::Read).await?);
+        }
+        Ok(opened)
+    }
+
     /// Starts an operation that runs to its end even if the caller goes away.
     fn start<T, F>(&self, what: String, work: F) -> Result<impl Future<Output = Result<T, Status>> + use<T, F>, Status>
     where
@@ -79,11 +100,13 @@ impl NodeVolumes for Service {
 
     async fn read(&self, request: Request<ReadVolumesRequest>) -> Result<Response<Self::ReadStream>, Status> {
         let request = request.into_inner();
-        let volumes = request.volumes.iter().map(|json| self.decode(json)).collect::<Result<Vec<_>, _>>()?;
+        let volumes = self.open_for_reading(&request.volumes).await?;
         let what = format!("read volume {}", volumes.iter().map(Volume::name).collect::<Vec<_>>().join(", "));
         let policy = if request.require_unused { Users::Refuse } else { Users::Freeze };
         let (out, chunks) = mpsc::channel(2);
-        let result = self.start(what, read::read(Arc::clone(&self.ctx), volumes, policy, out))?;
+        let recall = Recall::of(&volumes);
+        let work = read::read(Arc::clone(&self.ctx), volumes, policy, out);
+        let result = self.start(what, disk::unless_recalled(recall, work))?;
         let trailers = stream::once(async { Err(result.await?.to_trailers()) });
         Ok(Response::new(ReceiverStream::new(chunks).map(Ok).chain(trailers).boxed()))
     }
@@ -92,8 +115,13 @@ impl NodeVolumes for Service {
         let live = LiveCopy::from_metadata(request.metadata());
         let mut messages = request.into_inner();
         let first = messages.message().await?.unwrap_or_default();
-        let volume = self.decode(&first.volume)?;
+        let volume = self.open(&first.volume, Access::Write).await?;
         let what = format!("write volume {}", volume.name());
+        if let Some(lent) = volume.disk.clone() {
+            let archive = stream::iter([Ok(first.data)]).chain(messages.map_ok(|message| message.data));
+            let work = disk::import(Arc::clone(&self.ctx), volume, lent, first.replace, archive);
+            return Ok(Response::new(self.start(what, work)?.await?.into()));
+        }
         let work = write::write(Arc::clone(&self.ctx), volume, live, write::Format::Archive, first, messages);
         let summary = self.start(what, work)?.await?;
         Ok(Response::new(summary.into()))
@@ -101,7 +129,7 @@ impl NodeVolumes for Service {
 
     async fn measure(&self, request: Request<MeasureVolumeRequest>) -> Result<Response<VolumeUsage>, Status> {
         let request = request.into_inner();
-        let (ctx, volume) = (Arc::clone(&self.ctx), self.decode(&request.volume)?);
+        let (ctx, volume) = (Arc::clone(&self.ctx), self.open(&request.volume, Access::Read).await?);
         let what = format!("measure volume {}", volume.name());
         let work = async move { blocking(move || measure(&ctx, &volume, request.skip_size)).await };
         self.start(what, work)?.await
@@ -127,7 +155,8 @@ pub(super) fn measure(ctx: &Context, volume: &Volume, skip_size: bool) -> Result
     }
     let contents = (exists && !skip_size).then(|| volume.location.contents()).transpose()?;
     let size = contents.as_ref().map(|contents| archive::measure(&contents.root)).transpose()?.unwrap_or_default();
-    let space = space::available(ctx, volume.location.file_system())?;
+    let file_system = if volume.disk.is_some() { volume.location.path() } else { volume.location.file_system() };
+    let space = space::available(ctx, file_system)?;
     let mut reply = Response::new(VolumeUsage {
         node: ctx.node_name.clone(),
         exists,

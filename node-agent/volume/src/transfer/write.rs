@@ -126,7 +126,7 @@ pub(super) fn remove_stale_copy(
     live: Option<LiveCopy>,
     disposal: Disposal,
 ) -> Result<(), TransferError> {
-    let (store, Volume { object, location }) = (Store::new(&ctx.data_dir), volume);
+    let (store, Volume { object, location, .. }) = (Store::new(&ctx.data_dir), volume);
     let installed_at = Fence::new(&ctx.data_dir, object).revision()?;
     let copy = StaleCopy {
         sent_at: departure::sent_at(&store, object)?,
@@ -247,9 +247,9 @@ pub(super) async fn forward(
     }
 }
 
-struct ChunkReader {
-    current: Bytes,
-    received: Receiver<Bytes>,
+pub(super) struct ChunkReader {
+    pub current: Bytes,
+    pub received: Receiver<Bytes>,
 }
 
 impl Read for ChunkReader {

@@ -101,6 +101,8 @@ impl Request<'_> {
             archives: if self.objects_only { Vec::new() } else { named(State::Included) },
             unused_volumes: named(State::Unused),
             node_map: self.volume_args.map_node.iter().cloned().collect(),
+            class_map: self.volume_args.map_class.iter().cloned().collect(),
+            archive_bytes: self.archives.volumes.iter().map(|volume| (volume.id.name.clone(), volume.bytes)).collect(),
             ..NamespaceRestoreOptions::default()
         }
     }
@@ -132,8 +134,7 @@ impl Request<'_> {
         words.extend(self.args.copy_name.iter().map(|name| format!("--as {name}")));
         words.extend(self.objects_only.then(|| "--objects-only".to_owned()));
         words.extend(self.allow_partial.then(|| "--allow-partial".to_owned()));
-        let mappings = self.volume_args.map_node.iter();
-        words.extend(mappings.map(|(old, new)| format!("--map-node {old}={new}")));
+        words.extend(self.volume_args.mappings());
         words.extend(global.config.iter().map(|path| format!("--config {}", shell_quoted(&path.to_string_lossy()))));
         words.extend(global.context.iter().map(|name| format!("--context {}", shell_quoted(name))));
         words.join(" ")

@@ -99,7 +99,8 @@ impl Report<'_> {
         let namespace = self.namespace;
         let volume = |claim: &NamespaceRestoreClaim| {
             let volume = if claim.volume.is_empty() { "a new volume" } else { &claim.volume };
-            format!("{namespace}/{} ({volume} on node {})", claim.name, claim.node)
+            let place = if claim.node.is_empty() { String::new() } else { format!(" on node {}", claim.node) };
+            format!("{namespace}/{} ({volume}{place})", claim.name)
         };
         let sections = [
             ("Create", self.objects(Action::Create)),

@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, PersistentVolumeClaim, Pod};
 pub(super) use trellis_controllers::storage::has_delete_policy;
 use trellis_controllers::storage::mark_bound;
-use trellis_model::backup::{RESTORE, RESTORE_PENDING, RESTORE_PLACEHOLDER, UNLOCATED, awaits_restore};
+pub(super) use trellis_model::backup::is_placeholder;
+use trellis_model::backup::{RESTORE, RESTORE_PENDING, RESTORE_PLACEHOLDER, UNLOCATED, awaits_restore, restored_from};
 use trellis_model::storage::{self, csi, deletion};
 use trellis_model::volume_move::{self, Move};
 use trellis_model::{AnyObject, Resource};
@@ -13,10 +14,13 @@ use trellis_proto::api::namespace_restore_claim::Data;
 use trellis_proto::api::{NamespaceRestoreClaim, NamespaceRestorePlan};
 
 use super::contents::{Contents, Objects, name_of};
+use super::new_volumes::{class_of_substitute, mapped_class};
 use super::plan::Input;
 use super::retention::restore_policy;
 use super::selection::{is_pod, owners};
 use super::writes::Write;
+use crate::volumes::Refusal;
+use crate::volumes::provision::retire;
 
 pub(super) const RETAIN: &str = "Retain";
 pub(super) const DELETE: &str = "Delete";
@@ -75,7 +79,15 @@ impl Planner<'_> {
             (options.archives.contains(&archive), options.unused_volumes.contains(&archive));
         let mut entry = NamespaceRestoreClaim { name: name.clone(), archive, ..NamespaceRestoreClaim::default() };
 
-        let mut existing = find_volume(claim, old, current, has_archive);
+        let class = if has_archive { mapped_class(old, options) } else { None };
+        let mut existing = find_volume(claim, old, current, has_archive, class);
+        if existing.is_none()
+            && has_archive
+            && let Some(class) = class_of_substitute(old, saved, options)
+        {
+            self.await_provisioning(entry, class);
+            return None;
+        }
         if existing.is_none() && !has_archive {
             existing = keep_current(claim, current);
         }
@@ -103,6 +115,9 @@ impl Planner<'_> {
             // Its directory may have been retained, and be the only copy.
             set_policy(&mut volume, RETAIN);
         }
+        if restored_from(&volume).is_some() {
+            storage::set_claim_class(claim, storage::volume_class(&volume));
+        }
         bind(claim, &mut volume, current);
         entry.volume = name_of(&volume).to_owned();
         if has_archive {
@@ -129,6 +144,16 @@ impl Planner<'_> {
         let write = if existing.is_some() { Write::Update } else { Write::Create };
         self.writes.bindings.insert(name, write(volume.into()));
         Some(volume_name)
+    }
+
+    /// The claim's entry names no volume until the step that creates volumes has provisioned one.
+    fn await_provisioning(&mut self, mut entry: NamespaceRestoreClaim, class: &str) {
+        if self.input.current.cluster_uid(Resource::StorageClass, class).is_none() {
+            let refusal = Refusal::NoClass(class.to_owned());
+            self.report.blockers.push(format!("claim {} needs a new volume, but {refusal}", entry.name));
+        }
+        entry.set_data(Data::Restored);
+        self.report.claims.push(entry);
     }
 
     fn restore_unbound(&mut self, claim: &mut PersistentVolumeClaim) -> Option<String> {
@@ -159,6 +184,7 @@ impl Planner<'_> {
         let Input { current, options, new_uid, .. } = *self.input;
         let mut volume = old.clone();
         volume_move::clear(&mut volume);
+        csi::end_transfer(&mut volume);
         volume_move::set_stale_copies(&mut volume, BTreeSet::new());
         let meta = &mut volume.metadata;
         meta.uid = Some(new_uid());
@@ -184,8 +210,11 @@ impl Planner<'_> {
         Some(volume)
     }
 
-    /// Returns the node that receives the archive.
+    /// Returns the node that receives the archive. A CSI volume has none yet.
     fn check_node(&mut self, claim: &str, volume: &PersistentVolume) -> String {
+        if csi::source(volume).is_some() {
+            return String::new();
+        }
         let (ready, node) = (&self.input.current.ready_nodes, storage::provisioned_on(volume).unwrap_or_default());
         let mapped = self.input.options.node_map.get(node);
         let target = mapped.map_or(node, String::as_str);
@@ -205,19 +234,20 @@ impl Planner<'_> {
     }
 
     fn retain(&mut self, claim: &PersistentVolumeClaim, volume: &PersistentVolume) {
+        let restored = self.input.saved.get::<PersistentVolumeClaim>(name_of(claim));
+        let is_replaced = restored.is_some_and(|restored| restored.metadata.uid == claim.metadata.uid);
+        let fate = if is_replaced { "is replaced" } else { "is not in the backup" };
         let (claim, name) = (name_of(claim), name_of(volume));
         self.report.warnings.push(format!(
-            "the current volume of claim {claim} is not in the backup; its data is retained in PersistentVolume {name}"
+            "the current volume of claim {claim} {fate}; its data is retained in PersistentVolume {name}"
         ));
         let mut retained = volume.clone();
         set_policy(&mut retained, RETAIN);
+        if is_replaced {
+            retire(&mut retained, (self.input.new_uid)());
+        }
         self.writes.retained.push(Write::Update(retained.into()));
     }
-}
-
-/// Whether a restore has created the volume, and has not given it any data.
-pub(super) fn is_placeholder(volume: &PersistentVolume) -> bool {
-    volume.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(RESTORE_PLACEHOLDER))
 }
 
 /// Whether a missing directory is what a restore has left, and not a loss that must fail a backup.
@@ -254,6 +284,7 @@ fn find_volume<'a>(
     old: &PersistentVolume,
     current: &'a Contents,
     is_overwritten: bool,
+    class: Option<&str>,
 ) -> Option<&'a PersistentVolume> {
     let prefix = substitute_prefix(claim);
     let is_usable = |volume: &&PersistentVolume| {
@@ -269,12 +300,15 @@ fn find_volume<'a>(
             || (is_overwritten && !is_held && has_delete_policy(volume) && deletion::was_bound(volume))
             || (csi::is_reclaimed_externally(volume) && storage::awaits_deletion(volume))
             || (volume.metadata.deletion_timestamp.is_some() && storage::volume_phase(volume) != "Bound");
-        let is_writable = storage::provisioned_on(volume).is_some()
+        let is_writable = (storage::provisioned_on(volume).is_some() || csi::source(volume).is_some())
+            && class.is_none_or(|class| storage::volume_class(volume) == class)
             && !current.volumes.values().any(|other| deletion::keeps_data_of(other, volume) && is_in_use(other));
         let is_unfinished_clone = storage::data_source::cloning_from(volume).is_some();
         is_own && !is_going && !is_unfinished_clone && (is_writable || !is_overwritten)
     };
-    let named = current.volumes.values().filter(|v| name_of(*v) == name_of(old) || name_of(*v).starts_with(&prefix));
+    let named = current.volumes.values().filter(|v| {
+        name_of(*v) == name_of(old) || name_of(*v).starts_with(&prefix) || restored_from(v) == Some(name_of(old))
+    });
     named.filter(is_usable).max_by_key(|volume| is_in_use(volume))
 }
 
@@ -322,7 +356,7 @@ pub(super) fn set_policy(volume: &mut PersistentVolume, policy: &str) {
 fn await_data(volume: &mut PersistentVolume) {
     let annotations = volume.metadata.annotations.get_or_insert_default();
     annotations.entry(RESTORE_PENDING.to_owned()).or_insert_with(|| "true".to_owned());
-    if storage::directory_state(volume).is_empty() {
+    if storage::directory_state(volume).is_empty() && csi::source(volume).is_none() {
         volume.status.get_or_insert_default().reason = Some(storage::DIRECTORY_ADOPTED.to_owned());
     }
 }

@@ -12,6 +12,7 @@ mod claims;
 mod contents;
 mod copy;
 mod dependencies;
+mod new_volumes;
 pub(super) mod pause;
 mod plan;
 mod pods;
@@ -79,6 +80,7 @@ pub async fn restore(
     let read = move || {
         let mut saved = upload::read(snapshot, &options, level)?;
         let notes = copy_name.map(|name| copy::derive(ops.store(), &mut saved, &mut options, &name)).transpose()?;
+        new_volumes::map_future_claims(&mut saved, &options);
         let id = random_uid().to_string();
         Ok(Restore { ops, options, saved, notes: notes.unwrap_or_default(), id })
     };
@@ -158,6 +160,7 @@ impl Restore {
                 return Ok(reply);
             }
             match stage {
+                Stage::CreateVolumes => result = self.provision(reply).await?,
                 Stage::WriteObjects => written_at = revision,
                 Stage::StopPods => {
                     result.plan.get_or_insert_default().stopping_pods = reply.plan.unwrap_or_default().stopping_pods;
@@ -175,6 +178,18 @@ impl Restore {
         };
         pause::edit(&self.ops, &self.saved.name, advance).await?;
         Ok(result)
+    }
+
+    /// Creates the volumes that need a provisioner, and returns the plan with their names.
+    async fn provision(
+        self: &Arc<Self>,
+        reply: RunNamespaceRestoreReply,
+    ) -> Result<RunNamespaceRestoreReply, ApiError> {
+        let Some(plan) = &reply.plan else { return Ok(reply) };
+        if !new_volumes::provision(&self.ops, &self.saved, &self.options, plan).await? {
+            return Ok(reply);
+        }
+        Ok(self.run_stage(Stage::CreateVolumes, 0).await?.0)
     }
 
     /// Plans again after a conflict. Also returns the revision at which the stage was complete.

@@ -49,6 +49,13 @@ impl VolumeOps {
         let has_other_disks = classes.iter().any(|class| node_path::of_class(&class.object).is_some());
         let (mut reply, mut demands) = (CheckSpaceReply::default(), BTreeMap::new());
         for VolumeFootprint { name, node, bytes, inodes } in footprints {
+            if node.is_empty() {
+                reply
+                    .unchecked
+                    .push("the space of CSI volumes and new volumes is checked when the restore runs".to_owned());
+                reply.unchecked.dedup();
+                continue;
+            }
             let volume = match self.provisioned(name) {
                 Ok(volume) => volume,
                 Err(_) if !has_other_disks => on_default_disk(name, node),

@@ -17,6 +17,7 @@ use super::plan::{self, Call, Step};
 use super::record::{Decision, Delay, Entry, Record, State};
 use super::strays::{self, Stray};
 use crate::volumes::agent::Detail;
+use crate::volumes::disks::is_disk;
 use crate::volumes::placement::{self, Scope};
 use crate::volumes::snapshot::{node_of_pod, running_users};
 use crate::volumes::{Refusal, Volume, VolumeError, VolumeOps, claim_name, node_of, refuse_if_moving};
@@ -146,8 +147,13 @@ impl Round<'_> {
 
     /// A check sets the node of `entry`, also if it fails.
     async fn call(&self, call: Call, name: &str, entry: &mut Entry) -> Result<Entry, VolumeError> {
-        let (ops, volume) = (self.ops, self.ops.provisioned(name)?);
-        if call == Call::Check {
+        let ops = self.ops;
+        let opened = ops.open(ops.transferable(name)?, Some(&entry.node)).await?;
+        let volume = opened.volume.clone();
+        if is_disk(&volume) {
+            // What is staged is on the disk itself, so each step can take place on another node.
+            node_of(&volume).clone_into(&mut entry.node);
+        } else if call == Call::Check {
             entry.node = self.choose_node(&volume, entry).await?;
         }
         let node = entry.node.as_str();
@@ -160,6 +166,14 @@ impl Round<'_> {
         match call {
             Call::Check => self.check(&volume, entry).await,
             Call::Hold => {
+                let others = ops.other_users(&volume, node);
+                if let Some(other) = others.first() {
+                    ops.stop_users_on(&volume, &others).await?;
+                    let message = format!(
+                        "waiting for the volume's Pods on node {other} to stop; delete those that have no controller"
+                    );
+                    return Ok(entry.delayed(Delay::Waiting, message));
+                }
                 let reply = ops.call_node(node, |mut client| async move { client.hold(target).await }).await?;
                 Ok(match reply.running.first() {
                     Some(pod) => entry.delayed(Delay::Waiting, format!("waiting for Pod {pod} to stop")),
@@ -223,6 +237,15 @@ impl Round<'_> {
             return Ok(entry.delayed(Delay::Waiting, "asking the nodes whether the volume has moved".to_owned()));
         }
         let mut disk = ops.measure_fully(node, volume, Detail::Existence).await?;
+        if is_disk(volume) {
+            // An archive can be larger than its data, and filling an empty disk harms no Pod.
+            if disk.usage.available_bytes < entry.bytes && !backup::is_placeholder(&volume.object) {
+                let needed_mib = entry.bytes.div_ceil(1 << 20);
+                let free_mib = disk.usage.available_bytes >> 20;
+                return Err(Refusal::DiskTooFull { claim: claim_name(volume), needed_mib, free_mib }.into());
+            }
+            return Ok(entry.entering(State::AwaitingData));
+        }
         if let Some(trash) = &mut disk.trash {
             trash.spare(|id| super::from_trash::may_undelete(self.record, id));
         }

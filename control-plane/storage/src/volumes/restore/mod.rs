@@ -13,6 +13,7 @@ mod nodes;
 mod plan;
 mod quarantine;
 mod record;
+mod replace;
 mod requests;
 mod strays;
 
@@ -27,6 +28,7 @@ use trellis_store::{Op, Store, SysWhen};
 pub(super) use self::from_trash::{TrashSource, describe_undelete};
 use self::record::{Decision, Record};
 pub use self::requests::MAX_VOLUMES_PER_RESTORE;
+use super::disks::is_disk;
 use super::snapshot::{node_of_pod, running_users};
 use super::transaction::Transaction;
 use super::{Volume, VolumeError, VolumeOps, node_of};
@@ -151,11 +153,18 @@ impl VolumeOps {
             }
             let node = storage::provisioned_on(&desired).unwrap_or_default().to_owned();
             transaction.update(volume, |object| *object = desired)?;
-            if record.volumes.get(volume.name()).is_some_and(|entry| entry.state == record::State::Releasing) {
-                transaction.event(volume, "VolumeRestored", format!("Restored the volume on node {node}"), false);
+            if let Some(entry) =
+                record.volumes.get(volume.name()).filter(|entry| entry.state == record::State::Releasing)
+            {
+                transaction.event(
+                    volume,
+                    "VolumeRestored",
+                    format!("Restored the volume on node {}", entry.node),
+                    false,
+                );
             }
             updated += 1;
-            if node != node_of(volume) {
+            if !is_disk(volume) && node != node_of(volume) {
                 // The next volume may have the same Pods.
                 self.relocate_pods(transaction, volume, &node)?;
                 break;

@@ -13,6 +13,7 @@ use trellis_proto::api::{BeginRestoreRequest, CancelRestoreRequest, ListStagedRe
 use super::record::{Decision, Entry, Record, State};
 use super::{VOLUMES_PER_TRANSACTION, plan};
 use crate::volumes::admission::{Action, Operation, annotate};
+use crate::volumes::disks::is_disk;
 use crate::volumes::{Refusal, Volume, VolumeError, VolumeOps, claim_of, names, node_of, refuse_if_moving};
 
 pub const MAX_VOLUMES_PER_RESTORE: usize = 4096;
@@ -40,7 +41,7 @@ impl VolumeOps {
         };
         let mut volumes = Vec::new();
         for (name, bytes) in &request.volumes {
-            let volume = self.provisioned(name)?;
+            let volume = self.transferable(name)?;
             refuse_if_moving(&volume)?;
             requested.expects_strays |= awaits_restore(&volume.object);
             requested.volumes.insert(name.clone(), new_entry(&volume, *bytes));
@@ -80,12 +81,14 @@ impl VolumeOps {
             _ => Err(Refusal::NotAwaitingData(name.to_owned())),
         };
         let record = Record::read(self.ops().store())?;
-        let (entry, volume) = (awaiting(&record)?, self.provisioned(name)?);
+        let (entry, volume) = (awaiting(&record)?, self.transferable(name)?);
         annotate("restore", id);
         if record.requested_by != caller.user_name() {
             self.admit_restore(caller, &volume, &entry.node).await?;
         }
-        let summary = self.stage_on(&entry.node, super::nodes::staged(id, &volume, fence)?, archive).await?;
+        let opened = self.open(volume, Some(&entry.node)).await?;
+        let node = if is_disk(&opened.volume) { node_of(&opened.volume) } else { &entry.node };
+        let summary = self.stage_on(node, super::nodes::staged(id, &opened.volume, fence)?, archive).await?;
         self.edit_restore(|record| {
             if awaiting(record)?.node == entry.node {
                 record.volumes.insert(name.to_owned(), entry.entering(State::Staged));

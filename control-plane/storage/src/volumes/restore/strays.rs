@@ -36,7 +36,7 @@ pub(super) async fn find(ops: &VolumeOps, record: &Record) -> Result<Vec<Stray>,
     if !record.expects_strays {
         return Ok(strays);
     }
-    let volumes = record.volumes.keys().filter_map(|name| ops.provisioned(name).ok());
+    let volumes = record.volumes.keys().filter_map(|name| ops.transferable(name).ok());
     let namespaces: BTreeSet<String> = volumes.filter_map(|volume| Some(claim_of(&volume)?.0)).collect();
     for (node, reply) in ops.survey_all(&SurveyRequest::default()).await {
         if reply.is_none() {

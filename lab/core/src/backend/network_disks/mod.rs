@@ -92,7 +92,14 @@ pub fn set_up(lab: &dyn Lifecycle, backup: Option<&Staged>, progress: &Progress)
             start_driver(lab, &api)?;
         }
     }
-    if has_driver || lab.topology().has_custom_storage() { apply(lab, progress) } else { Ok(Vec::new()) }
+    let lines = if has_driver || lab.topology().has_custom_storage() { apply(lab, progress)? } else { Vec::new() };
+    if let Some(staged) = backup {
+        // The CLI needs the terminal for its passphrase and its progress bar.
+        progress.finish();
+        let layout = lab.lab_layout();
+        staged.restore_volumes(&Api::open(&layout.contexts())?, layout, lab.topology(), DRIVER)?;
+    }
+    Ok(lines)
 }
 
 /// Gives the cluster the storage that the lab's topology asks for. Returns lines for the user.

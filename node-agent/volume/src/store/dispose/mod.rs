@@ -5,10 +5,12 @@
 //! |---|---|---|
 //! | of a volume | `Location::remove`, `Staging::install`, `Replacement::swap` | a [`Disposal`] |
 //! | in the trash | `TrashEntry::take` | a [`Removal`] |
+//! | of a CSI volume, which has no trash | `Disk::swap` | |
 //! | that was never a volume's | dropping a [`Scratch`] | |
 //!
 //! The first two rename the data into a [`Holder`]. Dropping that deletes nothing.
 
+mod disk;
 mod entry;
 mod pool;
 mod reason;
@@ -21,6 +23,7 @@ use std::sync::{Mutex, PoisonError};
 
 use trellis_sandbox::mounts;
 
+pub(crate) use self::disk::{Disk, DiskStaging};
 pub(crate) use self::pool::{Pool, PoolFile};
 pub(crate) use self::reason::{Disposal, Removal, StaleCopy};
 use super::{STAGING, Store, StoreError, entries, io_error, sync_parents};

@@ -9,13 +9,12 @@ use std::path::PathBuf;
 use rustix::fs::{AtFlags, FallocateFlags, Mode, OFlags, RenameFlags};
 use rustix::io::Errno;
 
-use super::Scratch;
 use crate::store::{StoreError, io_error};
 
 /// Dropping it removes the files that are still in it.
 pub(crate) struct Pool {
     directory: File,
-    _scratch: Scratch,
+    path: PathBuf,
 }
 
 pub(crate) struct PoolFile(File);
@@ -28,7 +27,7 @@ impl Pool {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let opened = rustix::fs::open(&path, flags, Mode::empty()).map_err(io::Error::from);
         let directory = File::from(opened.map_err(io_error("open", &path))?);
-        Ok(Self { directory, _scratch: Scratch { path, is_kept: false } })
+        Ok(Self { directory, path })
     }
 
     /// Creates or resizes the file.
@@ -65,6 +64,16 @@ impl Pool {
     /// Reports any write error of the file system since the pool was created.
     pub fn sync(&self) -> io::Result<()> {
         Ok(rustix::fs::syncfs(&self.directory)?)
+    }
+}
+
+impl Drop for Pool {
+    fn drop(&mut self) {
+        // Unlike a `Scratch`, this resolves no link that a Pod has put in the directory's place.
+        match trellis_sandbox::remove_tree(&self.path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => tracing::warn!(%error, "cannot remove a pool"),
+            _ => {}
+        }
     }
 }
 

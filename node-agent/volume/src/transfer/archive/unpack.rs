@@ -226,7 +226,11 @@ fn apply(parent: BorrowedFd<'_>, name: &[u8], kind: &Kind, metadata: &Metadata) 
     let (owner, group) = (Uid::from_raw(metadata.uid), Gid::from_raw(metadata.gid));
     rustix::fs::chownat(parent, name, Some(owner), Some(group), AtFlags::SYMLINK_NOFOLLOW)?;
     if !matches!(kind, Kind::Symlink(_)) {
-        rustix::fs::chmodat(parent, name, Mode::from_raw_mode(metadata.mode), AtFlags::empty())?;
+        // On a CSI volume a running Pod could put a link in its place, which `chmod` would follow.
+        let handle =
+            rustix::fs::openat(parent, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?;
+        let path = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&handle));
+        rustix::fs::chmod(path, Mode::from_raw_mode(metadata.mode))?;
     }
     for (key, value) in &metadata.xattrs {
         rustix::fs::lsetxattr(path_in(parent, name), &key[..], value, XattrFlags::empty())?;

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, Dir, FileType, Mode, OFlags, Stat, Timespec};
 use rustix::io::Errno;
+use trellis_model::storage::csi::STAGING_DIRECTORY;
 
 use super::entry::{Entry, Kind, Metadata, SELINUX_LABEL};
 use super::{ArchiveError, MAX_DEPTH, MAX_METADATA_BYTES, file_error, over_limit, shown};
@@ -26,7 +27,7 @@ pub(super) struct Node<'a> {
 
 pub(super) type Visitor<'a> = dyn FnMut(&Node<'_>) -> Result<(), ArchiveError> + 'a;
 
-/// Visits the root and everything below it except sockets, parents first.
+/// Visits the root and everything below it except sockets and [`STAGING_DIRECTORY`], parents first.
 pub(super) fn walk(root: &Path, visit: &mut Visitor<'_>) -> Result<(), ArchiveError> {
     let root = open_root(root)?;
     visit_name(root.as_fd(), c".", &mut Vec::new(), 0, visit)
@@ -70,7 +71,7 @@ fn visit_name(
     while let Some(child) = children.read() {
         let child = child.map_err(file_error("list", path))?;
         let name = child.file_name();
-        if matches!(name.to_bytes(), b"." | b"..") {
+        if matches!(name.to_bytes(), b"." | b"..") || (depth == 0 && name.to_bytes() == STAGING_DIRECTORY.as_bytes()) {
             continue;
         }
         let directory = children.fd().map_err(file_error("list", path))?;

@@ -144,7 +144,7 @@ impl Held {
     }
 
     pub fn open(&mut self, ctx: &Context) -> Result<(), TransferError> {
-        let Volume { object, location } = &self.volume;
+        let Volume { object, location, .. } = &self.volume;
         let has_left = departure::destination(&Store::new(&ctx.data_dir), object)?.is_some();
         let is_new = !location.exists() && storage::directory_state(object).is_empty();
         if is_new && !has_left && self.contents.is_none() {

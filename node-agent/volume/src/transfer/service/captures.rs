@@ -12,6 +12,7 @@ use trellis_proto::api::{CaptureReply, CaptureStep};
 use trellis_proto::export::{MAX_VOLUMES_PER_CAPTURE, PRECOPY_METADATA};
 
 use super::Service;
+use crate::transfer::disk::{self, Recall};
 use crate::transfer::read::{self, Form};
 
 #[tonic::async_trait]
@@ -26,11 +27,12 @@ impl NodeCaptures for Service {
         if hold.volumes.len() > MAX_VOLUMES_PER_CAPTURE {
             return Err(Status::invalid_argument(format!("a capture takes at most {MAX_VOLUMES_PER_CAPTURE} volumes")));
         }
-        let volumes = hold.volumes.iter().map(|json| self.decode(json)).collect::<Result<Vec<_>, _>>()?;
+        let volumes = self.open_for_reading(&hold.volumes).await?;
+        let recall = Recall::of(&volumes);
         let (out, replies) = mpsc::channel(2);
         let form = if hold.passes { Form::Passes } else { Form::Archives };
         let work = read::read_in_steps(Arc::clone(&self.ctx), volumes, form, steps, out);
-        let result = self.start("read the volumes of a backup".to_owned(), work)?;
+        let result = self.start("read the volumes of a backup".to_owned(), disk::unless_recalled(recall, work))?;
         let trailers = stream::once(async { Err(result.await?.to_trailers()) });
         let mut response = Response::new(ReceiverStream::new(replies).map(Ok).chain(trailers).boxed());
         // Without it, a member of release 0.9 sends only one `prepare`.

@@ -11,6 +11,7 @@ use trellis_proto::api::{
 };
 
 use super::Service;
+use crate::csi::Access;
 use crate::departure;
 use crate::store::{Owner, Store};
 use crate::transfer::error::blocking;
@@ -18,8 +19,8 @@ use crate::transfer::restore::{Job, survey};
 
 impl Service {
     /// Also returns what the job does, for its errors.
-    pub(super) fn job(&self, verb: &str, target: &StagedVolume) -> Result<(String, Job), Status> {
-        let volume = self.decode(&target.volume)?;
+    pub(super) async fn job(&self, verb: &str, target: &StagedVolume) -> Result<(String, Job), Status> {
+        let volume = self.open(&target.volume, Access::Write).await?;
         let (what, owner) = (format!("{verb} volume {}", volume.name()), Owner::new(&target.restore_id, volume.name()));
         Ok((what, Job { ctx: Arc::clone(&self.ctx), volume, owner, fence: target.fence }))
     }
@@ -49,24 +50,24 @@ impl NodeRestores for Service {
     async fn stage(&self, request: Request<Streaming<StageVolumeRequest>>) -> Result<Response<VolumeSummary>, Status> {
         let mut messages = request.into_inner();
         let first = messages.message().await?.unwrap_or_default();
-        let (what, job) = self.job("stage", &first.target.unwrap_or_default())?;
+        let (what, job) = self.job("stage", &first.target.unwrap_or_default()).await?;
         let archive = stream::iter([Ok(first.data)]).chain(messages.map_ok(|message| message.data));
         Ok(Response::new(self.start(what, job.stage(archive))?.await?.into()))
     }
 
     async fn hold(&self, request: Request<StagedVolume>) -> Result<Response<HoldVolumeReply>, Status> {
-        let (what, job) = self.job("stop the Pods of", request.get_ref())?;
+        let (what, job) = self.job("stop the Pods of", request.get_ref()).await?;
         Ok(Response::new(HoldVolumeReply { running: self.start(what, job.hold())?.await? }))
     }
 
     async fn swap(&self, request: Request<StagedVolume>) -> Result<Response<SwapVolumeReply>, Status> {
-        let (what, job) = self.job("replace", request.get_ref())?;
+        let (what, job) = self.job("replace", request.get_ref()).await?;
         self.start(what, job.swap())?.await?;
         Ok(Response::new(SwapVolumeReply {}))
     }
 
     async fn release(&self, request: Request<StagedVolume>) -> Result<Response<ReleaseVolumeReply>, Status> {
-        let (what, job) = self.job("release", request.get_ref())?;
+        let (what, job) = self.job("release", request.get_ref()).await?;
         self.start(what, job.release())?.await?;
         Ok(Response::new(ReleaseVolumeReply {}))
     }

@@ -43,7 +43,7 @@ impl NodeTrash for Service {
 
     async fn stage(&self, request: Request<StageTrashRequest>) -> Result<Response<StageTrashReply>, Status> {
         let StageTrashRequest { id, target } = request.into_inner();
-        let (what, job) = self.job("undelete into", &target.unwrap_or_default())?;
+        let (what, job) = self.job("undelete into", &target.unwrap_or_default()).await?;
         Ok(Response::new(StageTrashReply { staged: self.start(what, stage(job, id))?.await? }))
     }
 

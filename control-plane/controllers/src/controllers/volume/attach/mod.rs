@@ -1,6 +1,6 @@
 //! Decides which nodes may use a CSI volume; [`trellis_model::storage::csi`] describes the protocol with the agents.
 //!
-//! A node keeps a volume for as long as it has a Pod for it or lists it in `volumesInUse`. There is no timeout. This
+//! A node keeps a volume for as long as it has a Pod or a transfer for it, or lists it in `volumesInUse`. There is no timeout. This
 //! controller removes the volume from that list only when the node's Pods can no longer write to it: the node is
 //! declared out of service, the driver has detached the volume, or they all had `fence-after`, that time has passed, and
 //! the driver's fencing allows it.

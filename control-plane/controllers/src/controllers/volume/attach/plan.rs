@@ -12,6 +12,9 @@ use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment, VolumeAttachmen
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use trellis_model::Resource;
 use trellis_model::accessors::{Parts, items};
+use trellis_model::backup::awaits_restore;
+use trellis_model::capabilities::{Capabilities, Capability};
+use trellis_model::storage::awaits_deletion;
 use trellis_model::storage::csi::{self, Assignment};
 use trellis_model::storage::detach::{self, Fencing};
 use trellis_model::taints::OUT_OF_SERVICE;
@@ -191,15 +194,33 @@ impl<'a> CsiVolume<'a> {
 
     /// A replaced Pod that never mounted the volume does not keep it from its replacement.
     fn keeps(&self, node: &str) -> bool {
-        self.is_in_use(node) || self.pods_on(node).any(|pod| !is_parked(pod))
+        let is_requested = self.transfer().is_some_and(|(requested, _)| requested == node);
+        self.is_in_use(node) || self.pods_on(node).any(|pod| !is_parked(pod)) || is_requested
     }
 
     /// The Pods that may be given the volume.
     fn waiting(&self) -> impl Iterator<Item = User<'a>> {
         self.pods.iter().copied().filter(|user| {
-            let has_node = self.cache.get::<Node>("", user.node).is_some();
-            has_node && !user.pod.deleting() && !is_parked(user.pod)
+            let Some(node) = self.cache.get::<Node>("", user.node) else { return false };
+            // An agent of release 0.9 would start the Pod on a disk that lacks its data.
+            let ignores_restore = awaits_restore(&user.volume.object)
+                && !Capabilities::of_node(&node.object).contains(Capability::CsiTransfer);
+            !ignores_restore && !user.pod.deleting() && !is_parked(user.pod)
         })
+    }
+
+    /// The node on which a transfer may have the volume. Pods come first.
+    fn transfer(&self) -> Option<(&'a str, &'a Volume)> {
+        let requested = |volume: &'a Volume| Some((csi::transfer_node(&volume.object)?, volume));
+        let (name, volume) = self.objects.iter().copied().find_map(requested)?;
+        let node = self.cache.get::<Node>("", name)?;
+        let is_contested = self.is_single_node() && self.waiting().any(|user| user.node != name);
+        (is_ready(node) && !is_contested && !awaits_deletion(&volume.object)).then_some((name, volume))
+    }
+
+    /// The nodes that may be given the volume, in order, each with the PersistentVolume that it asks for.
+    fn candidates(&self) -> impl Iterator<Item = (&'a str, &'a Volume)> {
+        self.waiting().map(|user| (user.node, user.volume)).chain(self.transfer())
     }
 
     fn attached_nodes(&self) -> impl Iterator<Item = &str> {
@@ -257,8 +278,9 @@ impl<'a> CsiVolume<'a> {
 
     fn assign(&self) -> Option<Vec<Write>> {
         let Some(current) = self.assignment() else {
-            let first = self.waiting().find(|user| self.is_single_node() && !self.is_on_other_node(user.node))?;
-            return Some(self.write_assignment(Some(&Assignment::new(first.node, self.cache.revision()))));
+            let (first, _) =
+                self.candidates().find(|(node, _)| self.is_single_node() && !self.is_on_other_node(node))?;
+            return Some(self.write_assignment(Some(&Assignment::new(first, self.cache.revision()))));
         };
         if self.keeps(&current.node) || self.attached_nodes().any(|node| node == current.node) {
             // A second PersistentVolume for the same handle may be new.
@@ -292,19 +314,19 @@ impl<'a> CsiVolume<'a> {
         // A new attachment would undo the driver's fencing of a lost node.
         let is_fenced =
             |name: &str| self.in_use.get(name).is_some_and(|node| !is_ready(node) && self.has_lost_attachment(node));
-        let user =
-            self.waiting().find(|user| is_permitted(user.node) && is_missing(user.node) && !is_fenced(user.node))?;
+        let (node, volume) =
+            self.candidates().find(|&(node, _)| is_permitted(node) && is_missing(node) && !is_fenced(node))?;
         let attachment = VolumeAttachment {
             metadata: ObjectMeta {
-                name: Some(name_on(user.node)),
+                name: Some(name_on(node)),
                 annotations: Some([(VOLUME_ANNOTATION.to_owned(), self.name.to_owned())].into()),
                 ..ObjectMeta::default()
             },
             spec: VolumeAttachmentSpec {
                 attacher: source.driver.clone(),
-                node_name: user.node.to_owned(),
+                node_name: node.to_owned(),
                 source: VolumeAttachmentSource {
-                    persistent_volume_name: Some(user.volume.name().to_owned()),
+                    persistent_volume_name: Some(volume.name().to_owned()),
                     inline_volume_spec: None,
                 },
             },

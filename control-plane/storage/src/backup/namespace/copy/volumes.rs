@@ -54,15 +54,17 @@ impl Copier<'_> {
     }
 }
 
-/// A volume on the same node and disk, in a directory of its own.
+/// A volume on the same node and disk, in a directory of its own. That of a CSI volume only describes the one to provision.
 fn copy_volume(source: &PersistentVolume, claim: &PersistentVolumeClaim) -> PersistentVolume {
     let name = format!("pvc-{}", claim.metadata.uid.as_deref().unwrap_or_default());
     let path = node_path::volumes_directory(node_path::of_volume(source)).join(&name);
     let mut volume = source.clone();
     volume.metadata.name = Some(name);
     let spec = volume.spec.get_or_insert_default();
-    spec.host_path = None;
-    spec.local.get_or_insert_default().path = path.display().to_string();
+    if spec.csi.is_none() {
+        spec.host_path = None;
+        spec.local.get_or_insert_default().path = path.display().to_string();
+    }
     let reference = spec.claim_ref.get_or_insert_default();
     reference.namespace.clone_from(&claim.metadata.namespace);
     reference.uid.clone_from(&claim.metadata.uid);
