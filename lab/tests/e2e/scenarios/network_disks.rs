@@ -1,5 +1,6 @@
 //! The lab's network disks.
 
+mod backups;
 mod database;
 
 use std::{fs, path::Path};
@@ -27,6 +28,8 @@ pub const SCENARIOS: &[Scenario] = &[
     Scenario::new("a_network_disk_follows_its_pod_and_cuts_the_old_node_off", failover),
     Scenario::new("network_disks_survive_the_labs_lifecycle", lifecycle).long().no_faults(),
     Scenario::new("network_disks_serve_classes_and_explain_refusals", claims).long().no_faults(),
+    Scenario::new("a_network_disk_is_exported_imported_and_restored", backups::operations).long().no_faults(),
+    Scenario::new("postgres_is_restored_between_local_and_network_disks", backups::database).long().no_faults(),
     Scenario::new("postgres_on_a_network_disk_keeps_every_commit_through_50_faults", database::durable).long().faults(),
     Scenario::new("postgres_on_a_network_disk_loses_commits_without_fsync", database::without_fsync).long().faults(),
 ];

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, missing_docs)]
 
 mod detach;
+mod transfer;
 
 use std::time::{Duration, Instant};
 
