@@ -87,6 +87,8 @@ fn access_of(path: &str) -> Option<Access> {
         ("Nodes", _) | ("Resources", "Write") => None,
         // It waits for minutes, and costs nothing meanwhile.
         ("KeyRotation", "Sync") => None,
+        // One waits for a provisioner, and a failover can wait for the other.
+        ("Restores", "Provision" | "CheckDisk") => None,
         // It waits for other members and for S3.
         ("ScheduledBackups", "List") => None,
         // It waits for the disk, and the leader could not send its input again.

@@ -11,12 +11,14 @@ use trellis_apiserver::ops::{ApiError, Ops};
 use trellis_base::leader::while_leading;
 use trellis_base::reader;
 use trellis_controllers::reconcile::Item;
-use trellis_model::backup::{PAUSED_BY_RESTORE, RESTORE_PLACEHOLDER, awaits_restore, paused_by, restore_of};
+use trellis_model::backup::{
+    PAUSED_BY_RESTORE, RESTORE_PLACEHOLDER, awaits_restore, paused_by, restore_of, restored_from,
+};
 use trellis_model::{Resource, storage};
 use trellis_store::raft::Leadership;
 use trellis_store::{Op, Store, When};
 
-use super::claims::{has_delete_policy, is_placeholder};
+use super::claims::{DELETE, has_delete_policy, is_placeholder, set_policy};
 use super::contents::Contents;
 use super::pause::{self, Phase, Record, Stored};
 use super::retention;
@@ -123,12 +125,19 @@ async fn time_out(ops: &Ops, stored: &Stored) -> Result<(), ApiError> {
 /// For a volume that a restore has created, and that no longer waits for data.
 fn settle_placeholder(ops: &Ops, volume: &Item<PersistentVolume>) -> Result<Option<Op>, ApiError> {
     let mut object = volume.object.clone();
+    let is_disk = storage::csi::source(&object).is_some();
     if !storage::deletion::was_bound(&object) && storage::volume_phase(&object) == "Released" {
+        if is_disk && restored_from(&object).is_some() && !has_delete_policy(&object) {
+            // The restore has provisioned the disk, which only its provisioner can delete.
+            set_policy(&mut object, DELETE);
+            object.metadata.resource_version = Some(volume.revision.to_string());
+            return Write::Update(object.into()).into_op(ops.admission(), writes::now()).map(Some);
+        }
         // With the policy Retain, only the object goes.
         let (key, when) = (key_of(Resource::PersistentVolume, "", volume.name()), When::Revision(volume.revision));
         return Ok((!has_delete_policy(&object)).then_some(Op::Delete { key, when }));
     }
-    if !has_running_pod(ops.store(), &object) {
+    if is_disk || !has_running_pod(ops.store(), &object) {
         return Ok(None);
     }
     // Its directory had been retained on the node.
