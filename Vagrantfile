@@ -26,6 +26,8 @@ Vagrant.configure("2") do |config|
   # Emulated VMs are slow, especially while others boot.
   config.vm.boot_timeout = 900
   config.ssh.connect_timeout = 60
+  # Vagrant then cuts the power. A node waits for its Pods' replacements, gives the Pods a minute, and unmounts their disks.
+  config.vm.graceful_halt_timeout = 300
 
   # By default n1 to n6, at 192.168.56.11 to .16. All run Pods, and the first three also run the control plane.
   Trellis::Topology.nodes.each do |node|
