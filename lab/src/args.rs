@@ -375,8 +375,8 @@ pub struct Bench {
     /// data-clients, single-node, kubelet, in-use, churn, leader-memory, earlier-release, rest-api, webhook, nomad,
     /// manifest-check, pod-creates, unary-writes, api-writes, pod-start,
     /// pod-start-beside-podman, job-beside-podman, pod-network, vxlan-throughput, dual-stack, service-throughput,
-    /// dns, service-scale, flow-recording, volume-move, backup, image-pull, snapshot, leader-failover, node-failover,
-    /// client-failover, image-failover, disk-failover, virtual-ip-failover
+    /// dns, service-scale, flow-recording, volume-move, volume-backup, backup, image-pull, snapshot, leader-failover,
+    /// node-failover, client-failover, image-failover, disk-failover, virtual-ip-failover
     #[arg(long, value_delimiter = ',')]
     pub only: Vec<String>,
     /// Leave out the groups whose name contains this (repeatable)
@@ -388,6 +388,9 @@ pub struct Bench {
     /// Stop, and report the figures so far, if a group takes longer
     #[arg(long, default_value_t = 900, value_name = "SECONDS")]
     pub deadline: u32,
+    /// Directory with the programs to measure [default: those of this trellis-lab]
+    #[arg(long, value_name = "DIR")]
+    pub bin_dir: Option<PathBuf>,
     /// Programs of an earlier release, to compare writes with (repeatable) [default: all of TRELLIS_OLD_BIN_DIR]
     #[arg(long, value_name = "DIR")]
     pub old_bin_dir: Vec<PathBuf>,

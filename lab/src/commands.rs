@@ -177,7 +177,7 @@ pub(crate) fn dispatch(args: Args) -> Result<ExitCode> {
                 churn_duration: Duration::from_secs(u64::from(flags.churn_duration)),
             };
             let exe = own_exe()?;
-            let programs = Programs::of(&exe)?;
+            let programs = flags.bin_dir.as_deref().map_or_else(|| Programs::of(&exe), Programs::within)?;
             bench::run(exe, &programs, &request)
         }
         Command::BenchScale(flags) => {

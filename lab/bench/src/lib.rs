@@ -140,6 +140,7 @@ const GROUPS: &[Group] = &[
     ("flow-recording", network::flows::run),
     ("data-clients", tools::data_clients::run),
     ("volume-move", storage::volume_move::run),
+    ("volume-backup", storage::backup::with_restic::run),
     ("backup", storage::backup::run),
     ("image-pull", images::pull::run),
     ("snapshot", storage::snapshot::run),

@@ -1,7 +1,9 @@
-//! The backup and restore of a volume that a Pod uses, compared with restic and with `tar` on the same disk.
+//! The backup and restore of a volume that a Pod uses: their memory, their time compared with `tar` on the same disk,
+//! and a second backup. [`with_restic`] has the targets for their speed.
 
 mod changing;
 mod restic;
+pub(crate) mod with_restic;
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -50,7 +52,7 @@ impl Times {
 pub(crate) fn run(bench: &mut Bench<'_>) -> Result<()> {
     let (lab, mib) = (bench.lab, bench.request.backup_mib);
     let node = &lab.topology().nodes.last().ok_or_else(|| Error::Topology("a node is needed".to_owned()))?.name;
-    let directory = format!("{VOLUMES}/{}", deploy(bench, node)?);
+    let directory = format!("{VOLUMES}/{}", deploy(bench, NAME, node)?);
     let in_volume = |script: &str| shell(lab, node, &format!("set -e; cd {directory}; {script}"));
     in_volume(&format!("head -c {mib}M /dev/urandom | split -b {FILE_MIB}M - data-; cksum data-* > sums; sync -f ."))?;
     let empty_volume = || in_volume("rm data-* sums; sync -f .");
@@ -76,14 +78,14 @@ pub(crate) fn run(bench: &mut Bench<'_>) -> Result<()> {
     let [mut backups, mut second_backups, mut restores] = <[Times; 3]>::default();
     for round in 1..=bench.rounds(ROUNDS) {
         bench.progress.now(&format!("backing up and restoring {mib} MiB, round {round} of {}", bench.rounds(ROUNDS)));
-        wait_for_pod(bench)?;
+        wait_for_pod(bench, NAME)?;
         in_volume(&format!("mkdir {SCRATCH}; sync -f ."))?;
         backups.tar.push(seconds(|| in_volume(&format!("tar -b 512 -cf {SCRATCH}.tar .; sync -f .")))?);
         restores.tar.push(seconds(|| in_volume(&format!("tar -b 512 -xf {SCRATCH}.tar -C {SCRATCH}; sync -f .")))?);
         in_volume(&format!("rm -r {SCRATCH} {SCRATCH}.tar; sync -f ."))?;
         if let Some(restic) = &restic {
             restic.create_repository()?;
-            backups.restic.push(restic.back_up()?);
+            restic.back_up()?;
         }
         backups.trellis.push(seconds(|| run_command(&mut backup()))?);
         if let Some(restic) = &restic {
@@ -91,20 +93,13 @@ pub(crate) fn run(bench: &mut Bench<'_>) -> Result<()> {
             change_volume()?;
             second_backups.restic.push(restic.back_up()?);
             second_backups.trellis.push(seconds(|| run_command(&mut backup()))?);
-            restores.restic.push(restic.restore_and_remove_repository()?);
+            restic.remove_all()?;
         }
         empty_volume()?;
         restores.trellis.push(seconds(|| run_command(&mut restore()))?);
         verify_volume()?;
         remove_backup()?;
     }
-    let with_restic = restic.map(|_| {
-        [
-            backups.compared_with_restic(&format!("backup of {mib} MiB"), Aim::RatioAtMost(0.8)),
-            second_backups.compared_with_restic(&format!("second backup of {mib} MiB, 1 MiB changed"), Aim::None),
-            restores.compared_with_restic(&format!("restore of {mib} MiB"), Aim::RatioAtMost(1.2)),
-        ]
-    });
     for (what, times, memory) in [("backup", backups, backup_memory), ("restore", restores, restore_memory)] {
         let name = format!("{what} of {mib} MiB");
         let extra =
@@ -112,27 +107,36 @@ pub(crate) fn run(bench: &mut Bench<'_>) -> Result<()> {
         bench.report.add(times.compared_with_tar(&name, 3.0));
         bench.report.add(extra);
     }
-    with_restic.into_iter().flatten().for_each(|figure| bench.report.add(figure));
+    if restic.is_some() {
+        let name = format!("second backup of {mib} MiB, 1 MiB changed");
+        bench.report.add(second_backups.compared_with_restic(&name, Aim::None));
+    }
     changing::run(bench, &in_volume, &file)?;
-    bench.api.remove(Resource::StatefulSet, "default", NAME, None)?;
+    undeploy(bench, NAME)
+}
+
+fn undeploy(bench: &Bench<'_>, name: &str) -> Result<()> {
+    bench.api.remove(Resource::StatefulSet, "default", name, None)?;
     pods::remove_all(bench.api)?;
-    bench.api.remove(Resource::PersistentVolumeClaim, "default", NAME, None)
+    bench.api.remove(Resource::PersistentVolumeClaim, "default", name, None)
 }
 
 /// Returns the name of the volume.
-fn deploy(bench: &Bench<'_>, node: &str) -> Result<String> {
-    let (metadata, labels) = (json!({ "name": NAME, "namespace": "default" }), json!({ "app": "bench" }));
-    let spec = claim_for_pod(bench, NAME, &format!("{}Mi", bench.request.backup_mib), node)?["spec"].take();
+fn deploy(bench: &Bench<'_>, name: &str, node: &str) -> Result<String> {
+    let (metadata, labels) = (json!({ "name": name, "namespace": "default" }), json!({ "app": "bench" }));
+    let spec = claim_for_pod(bench, name, &format!("{}Mi", bench.request.backup_mib), node)?["spec"].take();
     bench.api.apply(&json!({
         "apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": metadata,
         "spec": { "selector": { "matchLabels": labels }, "template": { "metadata": { "labels": labels }, "spec": spec } },
     }))?;
-    wait_for_pod(bench)?;
-    volume_of(bench, NAME)
+    wait_for_pod(bench, name)?;
+    volume_of(bench, name)
 }
 
-fn wait_for_pod(bench: &Bench<'_>) -> Result<()> {
-    wait_for(bench, (Resource::Pod, "default", POD), |pod| pod["status"]["containerStatuses"][0]["ready"] == true)
+/// `name` is that of the StatefulSet.
+fn wait_for_pod(bench: &Bench<'_>, name: &str) -> Result<()> {
+    let pod = format!("{name}-0");
+    wait_for(bench, (Resource::Pod, "default", &pod), |pod| pod["status"]["containerStatuses"][0]["ready"] == true)
 }
 
 fn trellis(bench: &Bench<'_>, args: &[&str], file: &Path) -> Command {

@@ -8,6 +8,7 @@ use trellis_model::Resource;
 use trellis_proto::api::MoveVolumeRequest;
 use trellis_proto::api::volumes_client::VolumesClient;
 
+use super::input::{Directory, Input};
 use crate::{
     Bench, Error, Result,
     api::pods,
@@ -18,40 +19,50 @@ use crate::{
 };
 
 const CLAIM: &str = "bench-move";
-/// 1 GiB in all.
-const FILL: &str = "for i in $(seq 64); do head -c 16M /dev/urandom > $i; done; sync -f .";
+const MIB: u32 = 1024;
 pub(crate) const VOLUMES: &str = "/var/lib/trellis/node-agent/persistent-volumes";
 const SCRATCH: &str = "/var/lib/trellis/node-agent/bench-tar";
 const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 const STALE_COPIES: &str = "trellis.dev/stale-copies";
 const PORT: u16 = 9099;
-const ROUNDS: usize = 5;
+const ROUNDS: usize = 3;
 const LIMIT: Duration = Duration::from_secs(300);
 
 pub(crate) fn run(bench: &mut Bench<'_>) -> Result<()> {
-    let [.., one, other] = bench.lab.topology().nodes.as_slice() else {
+    let lab = bench.lab;
+    let [.., one, other] = lab.topology().nodes.as_slice() else {
         return Err(Error::Topology("two nodes are needed".to_owned()));
     };
     let (mut source, mut target) = (one, other);
     let volume = provision(bench, &source.name)?;
-    shell(bench.lab, &source.name, &format!("cd {VOLUMES}/{volume} && {FILL}"))?;
-
-    // Sampling costs CPU, so this move is not timed. It is the first, so no buffer has been allocated yet.
-    let before = memory::baseline(bench.lab)?;
-    let mut peak = before;
-    move_to(bench, &volume, &target.name, || peak = peak.max(memory::of_daemons(bench.lab)))?;
-
-    let (mut ours, mut theirs) = (Vec::new(), Vec::new());
-    for round in 1..=bench.rounds(ROUNDS) {
-        bench.progress.now(&format!("moving 1 GiB, round {round} of {}", bench.rounds(ROUNDS)));
-        std::mem::swap(&mut source, &mut target);
-        theirs.push(tar(bench.lab, &volume, &source.name, (&target.name, &target.address.to_string()))?);
-        ours.push(move_to(bench, &volume, &target.name, || ())?);
+    let path = format!("{VOLUMES}/{volume}");
+    for input in Input::both(MIB) {
+        let checksum = input.create(&Directory { lab, node: &source.name, path: &path })?;
+        if input != Input::SmallFiles {
+            // Sampling costs CPU, so this move is not timed. It is the first, so no buffer has been allocated yet.
+            let before = memory::baseline(lab)?;
+            let mut peak = before;
+            move_to(bench, &volume, &target.name, || peak = peak.max(memory::of_daemons(lab)))?;
+            std::mem::swap(&mut source, &mut target);
+            let name = "extra PSS of all members and agents in a move";
+            bench.report.add(Figure::limit(name, "MB", vec![peak - before], Aim::AtMost(50.0)));
+        }
+        let mut ours = Vec::new();
+        let mut theirs = Vec::new();
+        for round in 1..=bench.rounds(ROUNDS) {
+            bench.progress.now(&format!("moving {input}, round {round} of {}", bench.rounds(ROUNDS)));
+            theirs.push(tar(lab, &volume, &source.name, (&target.name, &target.address.to_string()))?);
+            ours.push(move_to(bench, &volume, &target.name, || ())?);
+            // Only now, because a file system can be slower just after it has deleted many files.
+            Directory { lab, node: &target.name, path: SCRATCH }.verify(&checksum)?;
+            Directory { lab, node: &target.name, path: &path }.verify(&checksum)?;
+            shell(lab, &target.name, &format!("rm -r {SCRATCH} && sync -f {VOLUMES}"))?;
+            std::mem::swap(&mut source, &mut target);
+        }
+        let name = format!("move of a volume with {input}");
+        bench.report.add(Figure::beside(name, "s", ours, "tar | tar, sync", theirs, Aim::RatioAtMost(1.5)).paired());
+        Directory { lab, node: &source.name, path: &path }.clear()?;
     }
-    let figure = Figure::beside("move of a 1 GiB volume", "s", ours, "tar | tar, sync", theirs, Aim::RatioAtMost(2.5));
-    bench.report.add(figure.paired());
-    let extra = vec![peak - before];
-    bench.report.add(Figure::limit("extra PSS of all members and agents in a move", "MB", extra, Aim::AtMost(50.0)));
     bench.api.remove(Resource::PersistentVolumeClaim, "default", CLAIM, None)
 }
 
@@ -99,28 +110,25 @@ fn move_to(bench: &Bench<'_>, volume: &str, node: &str, mut sample: impl FnMut()
     Ok(seconds)
 }
 
-/// Both ends of tar use the socket directly, with 256 KiB records.
+/// Both ends of tar use the socket directly, with 256 KiB records. Like a move, it copies exact times and extended
+/// attributes, and syncs. The copy stays in [`SCRATCH`].
 fn tar(lab: &Namespaces, volume: &str, source: &str, (target, address): (&str, &str)) -> Result<f64> {
     shell(lab, target, &format!("mkdir {SCRATCH} && sync -f {SCRATCH}"))?;
     let receive = format!(
-        "timeout 300 busybox nc -l -p {PORT} -e sh -c 'exec /bin/tar -B -b 512 -xf - -C {SCRATCH}' && sync -f {SCRATCH}"
+        "timeout 300 busybox nc -l -p {PORT} -e sh -c 'exec /bin/tar --xattrs --numeric-owner -B -b 512 -xf - -C {SCRATCH}' && sync -f {SCRATCH}"
     );
-    let send = format!("tar -b 512 -cf - -C {VOLUMES}/{volume} . > /dev/tcp/{address}/{PORT}");
+    let send = format!(
+        "tar --format=posix --xattrs --numeric-owner -b 512 -cf - -C {VOLUMES}/{volume} . > /dev/tcp/{address}/{PORT}"
+    );
     let listening = format!("grep -qs ':{PORT:04X} .* 0A ' /proc/net/tcp /proc/net/tcp6");
-    let seconds = std::thread::scope(|scope| {
+    std::thread::scope(|scope| {
         let receiver = scope.spawn(|| shell(lab, target, &receive));
         wait::until_true("tar to listen", LIMIT, || receiver.is_finished() || shell(lab, target, &listening).is_ok())?;
         let start = Instant::now();
         let sent = shell(lab, source, &send);
         receiver.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
         sent.map(|()| start.elapsed().as_secs_f64())
-    })?;
-    shell(
-        lab,
-        target,
-        &format!("test $(du -sm {SCRATCH} | cut -f1) -ge 1024 && rm -r {SCRATCH} && sync -f {VOLUMES}/.."),
-    )?;
-    Ok(seconds)
+    })
 }
 
 pub(crate) fn shell(lab: &Namespaces, node: &str, script: &str) -> Result<()> {

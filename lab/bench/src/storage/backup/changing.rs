@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::{FILE_MIB, POD, SCRATCH, Times, cli, seconds, trellis, wait_for_pod};
+use super::{FILE_MIB, NAME, POD, SCRATCH, Times, cli, seconds, trellis, wait_for_pod};
 use crate::report::{Aim, Figure};
 use crate::{Bench, Error, Result, run_command, stdout_of};
 
@@ -12,7 +12,7 @@ const TICK: &str = "read now rest </proc/uptime; echo $now >>/dev/shm/ticks; sle
 
 pub(super) fn run(bench: &mut Bench<'_>, in_volume: &dyn Fn(&str) -> Result<()>, file: &Path) -> Result<()> {
     let mib = bench.request.backup_mib;
-    wait_for_pod(bench)?;
+    wait_for_pod(bench, NAME)?;
     in_volume("chmod a+w data-*")?;
     repeat_in_pod(bench, TICK)?;
     let (changing_kib, files) = (mib * 1024 / 100, mib.div_ceil(FILE_MIB));

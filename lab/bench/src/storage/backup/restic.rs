@@ -26,11 +26,14 @@ impl<'a> Restic<'a> {
         self.run("backup .")
     }
 
-    /// Returns the seconds that the restore took, without the comparison of its files.
-    pub(crate) fn restore_and_remove_repository(&self) -> Result<f64> {
-        let seconds = self.run(&format!("restore latest --target {SCRATCH}/restored"))?;
-        (self.in_volume)(&format!("(cd {SCRATCH}/restored; cksum data-*) | cmp - sums; rm -r {SCRATCH}; sync -f ."))?;
-        Ok(seconds)
+    /// Returns the seconds that it took. `target` is a new directory in [`SCRATCH`].
+    pub fn restore(&self, target: &str) -> Result<f64> {
+        self.run(&format!("restore latest --target {target}"))
+    }
+
+    /// Removes the repository, and what was restored from it.
+    pub fn remove_all(&self) -> Result<()> {
+        (self.in_volume)(&format!("rm -r {SCRATCH}; sync -f ."))
     }
 
     fn run(&self, arguments: &str) -> Result<f64> {
