@@ -22,7 +22,7 @@ mod successor;
 
 pub use access::{UserSubject, server_names, token_key};
 use seal::ENVELOPE_VERSION;
-pub use seal::{Key, base64, from_base64, hex, open, seal};
+pub use seal::{ENVELOPE_BYTES, Key, base64, from_base64, hex, open, seal};
 pub use signing_request::{SigningRequest, check_certificates};
 pub use successor::{first_der, is_issued_by};
 

@@ -37,6 +37,11 @@ impl Source {
         &self.location
     }
 
+    /// Whether each seek in the file costs a request to a server.
+    pub fn is_remote(&self) -> bool {
+        matches!(self.file.data, Data::Remote(_))
+    }
+
     /// A reader at the start, independent of all others.
     pub fn reader(&self) -> SourceReader {
         SourceReader { data: self.file.data.clone(), position: 0 }
@@ -49,7 +54,7 @@ impl Source {
         volume: &Volume,
     ) -> Result<Box<dyn Read + Send>, format::Error> {
         match self.snapshot_of(reader, volume)? {
-            Some(snapshot) => Ok(Box::new(snapshot.catalog.volume(&snapshot.reference)?)),
+            Some(snapshot) => Ok(Box::new(snapshot.open(&volume.id.claim)?)),
             None => Ok(Box::new(reader.volume_data(self.reader(), volume)?)),
         }
     }
@@ -80,18 +85,36 @@ impl VolumeSnapshot<'_> {
 
     /// Reads all of it, and tells `advance` the bytes of each step. `claim` names it in an error.
     pub fn verify(&self, claim: &str, mut advance: impl FnMut(u64)) -> io::Result<()> {
-        let mut archive = self.catalog.volume(&self.reference)?;
-        let mut total = 0;
+        let mut archive = self.open(claim)?;
         while let bytes @ 1.. = io::copy(&mut archive.by_ref().take(PROGRESS_BYTES), &mut io::sink())? {
             advance(bytes);
-            total += bytes;
-        }
-        // `restic repair snapshots` cuts lost chunks out of a file.
-        if total != self.bytes() {
-            let why = format!("{claim:?} has {total} of its {} bytes", self.bytes());
-            return Err(trellis_restic::Error::Unreadable(why).into());
         }
         Ok(())
+    }
+
+    fn open(&self, claim: &str) -> io::Result<impl Read + Send + use<>> {
+        let archive = self.catalog.volume(&self.reference)?;
+        Ok(Whole { archive, claim: claim.to_owned(), read_bytes: 0, expected_bytes: self.bytes() })
+    }
+}
+
+/// Fails at the end of an archive of another size. `restic repair snapshots` cuts lost chunks out of a file.
+struct Whole<R> {
+    archive: R,
+    claim: String,
+    read_bytes: u64,
+    expected_bytes: u64,
+}
+
+impl<R: Read> Read for Whole<R> {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        let length = self.archive.read(out)?;
+        self.read_bytes += length as u64;
+        if length == 0 && !out.is_empty() && self.read_bytes != self.expected_bytes {
+            let why = format!("{:?} has {} of its {} bytes", self.claim, self.read_bytes, self.expected_bytes);
+            return Err(trellis_restic::Error::Unreadable(why).into());
+        }
+        Ok(length)
     }
 }
 
@@ -177,6 +200,17 @@ mod tests {
 
     fn fixture() -> File {
         File::open(concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fixtures/level-3/volumes.backup")).unwrap()
+    }
+
+    #[test]
+    fn a_shortened_snapshot_fails_at_its_end() {
+        let read = |archive: &[u8]| {
+            let mut whole = Whole { archive, claim: "shop/db".into(), read_bytes: 0, expected_bytes: 4 };
+            io::copy(&mut whole, &mut io::sink())
+        };
+        assert_eq!(read(b"rows").unwrap(), 4);
+        let error = read(b"row").unwrap_err();
+        assert!(error.to_string().contains("has 3 of its 4 bytes"), "{error}");
     }
 
     #[test]

@@ -19,6 +19,8 @@ pub(super) const ENVELOPE_VERSION: u8 = 1;
 const KEY_ID_LEN: usize = 4;
 const NONCE_LEN: usize = 24;
 const HEADER_LEN: usize = 1 + KEY_ID_LEN + NONCE_LEN;
+/// How much longer an envelope is than what it holds.
+pub const ENVELOPE_BYTES: usize = HEADER_LEN + 16;
 
 /// A symmetric key of 32 bytes: the key-encryption key, or gossip's. Wiped when dropped.
 #[derive(Clone)]

@@ -1,4 +1,5 @@
-//! `cluster restore`: verifies the whole backup, and then restores the cluster, a Namespace or volumes from it.
+//! `cluster restore`: restores the cluster, a Namespace or volumes from a backup, and replaces nothing before that is
+//! verified.
 //!
 //! The volumes of a whole cluster follow once it serves; see [`super::restore_volumes`].
 
@@ -10,7 +11,7 @@ use trellis_proto::pki::{self, CertificateAuthority, Key};
 use trellis_proto::recovery::Manifest;
 
 use super::location::{Location, LocationExt as _};
-use super::restore_volumes::{self, Archives, Consent};
+use super::restore_volumes::{self, Archives, Consent, Verification};
 use super::{Machine, Place, backups, left_out, missing_images, prompt, restore_namespace, source};
 use crate::error::CliError;
 use crate::global::Global;
@@ -68,7 +69,7 @@ impl Args {
     }
 }
 
-/// A verified backup.
+/// A backup that is verified, except perhaps for the data of its volumes.
 pub(crate) struct Backup {
     pub manifest: Manifest,
     /// `None` if the release that wrote the file did not list them.
@@ -76,6 +77,7 @@ pub(crate) struct Backup {
     pub ca: CertificateAuthority,
     source: Source,
     pub reader: Reader<SourceReader>,
+    verification: Verification,
 }
 
 /// A cluster that serves the backup's objects from this machine.
@@ -94,7 +96,11 @@ impl Backup {
             // Damage is reported without a passphrase too.
             Intact::check(source.reader()).map_err(location.about())?;
         }
-        let (Contents { manifest, mut volumes, .. }, reader) = file.unlock(&passphrase?).map_err(location.about())?;
+        // The other kinds of restore write objects before they stage volumes.
+        let stages_first = args.volumes.volumes_only && !args.dry_run && !source.is_remote();
+        let verification = if stages_first { Verification::WhileStaging } else { Verification::Done };
+        let unlocked = if stages_first { file.unlock_index(&passphrase?) } else { file.unlock(&passphrase?) };
+        let (Contents { manifest, mut volumes, .. }, reader) = unlocked.map_err(location.about())?;
         let own = env!("CARGO_PKG_VERSION");
         if minor_release(&manifest.release) > minor_release(own) {
             let why = format!("written by release {:?}, and this is {own}; install a newer release", manifest.release);
@@ -106,9 +112,9 @@ impl Backup {
         });
         let listed = volumes.as_deref_mut().unwrap_or_default();
         // A dry run calls the whole backup intact.
-        source::verify_volumes(&source, &reader, listed, |volume| args.dry_run || args.may_restore(volume))
-            .map_err(location.about())?;
-        Ok(Self { ca: ca.map_err(location.about())?, manifest, volumes, source, reader })
+        let is_needed = |volume: &Volume| args.dry_run || (!stages_first && args.may_restore(volume));
+        source::verify_volumes(&source, &reader, listed, is_needed).map_err(location.about())?;
+        Ok(Self { ca: ca.map_err(location.about())?, manifest, volumes, source, reader, verification })
     }
 
     /// The volumes whose data the backup has.
@@ -133,6 +139,7 @@ impl Backup {
             reader: &self.reader,
             volumes: self.included(),
             taken: self.taken(),
+            verification: self.verification,
         }
     }
 
@@ -156,10 +163,12 @@ impl Backup {
         };
         let is_selective = !args.dry_run && !self.included().iter().all(|volume| args.may_restore(volume));
         let has_unread = is_selective && matches!(self.source.location(), Location::Restic(..));
-        let verified = if has_unread { "the part to restore" } else { "the backup" };
-        format!(
-            "{verified} is intact: cluster {cluster_name:?}, {objects} objects{volumes}, revision {revision}, taken {taken}\n"
-        )
+        let subject = match self.verification {
+            Verification::WhileStaging => "the backup to restore",
+            Verification::Done if has_unread => "the part to restore is intact",
+            Verification::Done => "the backup is intact",
+        };
+        format!("{subject}: cluster {cluster_name:?}, {objects} objects{volumes}, revision {revision}, taken {taken}\n")
     }
 }
 

@@ -8,6 +8,7 @@ mod operation;
 mod provision;
 pub(super) mod replicas;
 mod scheduling;
+mod verification;
 
 use std::collections::BTreeSet;
 use std::io::Read;
@@ -30,6 +31,7 @@ use self::moves::located_volumes;
 pub(crate) use self::moves::report_moves;
 use self::operation::{Goal, Operation};
 pub(crate) use self::scheduling::await_scheduling;
+pub(crate) use self::verification::Verification;
 use super::left_out::{self, bullets, count, label};
 use super::location::{Location, LocationExt as _};
 use super::{prompt, restore_status};
@@ -119,7 +121,7 @@ pub(crate) enum Consent {
     Ask,
 }
 
-/// The volume data of a verified backup.
+/// The volume data of a backup.
 pub(crate) struct Archives<'a> {
     pub source: &'a Source,
     pub reader: &'a Reader<SourceReader>,
@@ -128,6 +130,7 @@ pub(crate) struct Archives<'a> {
     pub revision: u64,
     /// Identifies the backup's cluster.
     pub ca_certificate: &'a str,
+    pub verification: Verification,
 }
 
 impl Archives<'_> {
@@ -214,7 +217,8 @@ pub(crate) async fn restore(
     args: &Args,
     resume: &str,
 ) -> Result<(), CliError> {
-    interruptible(resume, complete(Operation { session, archives, targets, args, resume, id: None })).await
+    let operation = Operation { session, archives, targets, args, resume, id: None, verification: Verification::Done };
+    interruptible(resume, complete(operation)).await
 }
 
 async fn complete(operation: Operation<'_>) -> Result<(), CliError> {
@@ -240,7 +244,7 @@ pub(crate) async fn stage(
     if targets.is_empty() {
         return Ok(());
     }
-    let operation = Operation { session, archives, targets, args, resume, id: None };
+    let operation = Operation { session, archives, targets, args, resume, id: None, verification: Verification::Done };
     interruptible(resume, operation.run(Goal::Staged)).await
 }
 
@@ -288,6 +292,7 @@ async fn select_and_restore(
         ))
         .into());
     }
+    let is_resumed = current.is_some();
     let current = current.filter(|_| args.claim.is_empty());
     let saved: Vec<&BackupVolume> = archives.volumes.iter().map(|volume| &volume.id).collect();
     let mut cluster = match consent {
@@ -337,8 +342,16 @@ async fn select_and_restore(
         .iter()
         .map(|Candidate { archive, id, .. }| Target { archive: *archive, volume: id.name.clone() })
         .collect();
+    verification::of_others(archives, &targets).await?;
+    // A damaged copy of the backup must not cancel a restore that an intact one can finish.
+    let verification = if is_resumed {
+        verification::of_targets(archives, &targets).await?;
+        Verification::Done
+    } else {
+        archives.verification
+    };
     let id = current.map(|status| status.id);
-    complete(Operation { session, archives, targets: &targets, args, resume, id }).await?;
+    complete(Operation { session, archives, targets: &targets, args, resume, id, verification }).await?;
     unreachable_volumes(&unknown, resume)?;
     missing_volumes(&unmatched, resume)?;
     await_scheduling(session, &[claims(&candidates), claims(&kept)].concat(), args).await

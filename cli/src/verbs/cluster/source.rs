@@ -64,7 +64,7 @@ fn open_snapshots(repository: &str, name: Option<&str>, opened: &Repository) -> 
     Ok(Source::in_repository(location, objects, catalog))
 }
 
-/// Finds the sizes of the volumes in a repository, and reads those that are needed. A file is verified already.
+/// Finds the sizes of the volumes in a repository, and reads those that are needed.
 pub(crate) fn verify_volumes(
     source: &Source,
     reader: &Reader<SourceReader>,

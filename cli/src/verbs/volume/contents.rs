@@ -20,8 +20,8 @@ use super::progress::{Progress, size};
 use super::{bound_volume, call, get_volume, inspect, volume_of};
 use crate::error::{CliError, about};
 use crate::kinds::Kind;
-use crate::output;
 use crate::session::Session;
+use crate::{output, platform};
 
 const CHUNK_BYTES: usize = 256 << 10;
 /// How an export begins.
@@ -246,6 +246,7 @@ pub(crate) async fn send_archive<M: Send + 'static, R, F: Future<Output = tonic:
     progress: &Progress,
     call: impl FnOnce(ReceiverStream<M>) -> F,
 ) -> Result<R, CliError> {
+    platform::retain_freed_buffers();
     let (sender, messages) = mpsc::channel(4);
     sender.send(first).await.map_err(CliError::local)?;
     let progress = progress.clone();

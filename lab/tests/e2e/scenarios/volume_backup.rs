@@ -1,5 +1,6 @@
 //! Backups that include volumes, and scheduled backups.
 
+mod damaged;
 mod instant;
 mod lost_machine;
 mod operation;
@@ -43,6 +44,7 @@ pub const SCENARIOS: &[Scenario] = &[
     Scenario::new("a_restore_survives_its_client_its_leader_and_a_power_cut", operation::interrupted).long(),
     Scenario::new("a_restore_finds_moved_volumes_and_replaces_a_lost_node", operation::relocated).long(),
     Scenario::new("a_restore_does_not_trust_what_a_dead_node_may_hold", operation::dead_node).long(),
+    Scenario::new("a_restore_that_finds_damage_while_staging_leaves_nothing", damaged::while_staging).long(),
     Scenario::new("a_restore_spares_backups_and_disks_and_can_be_ended", safeguards::all).long(),
 ];
 

@@ -62,6 +62,26 @@ impl<R: Read + Seek> Unverified<R> {
         Ok((contents, Reader { input: self.input, cipher, position: Position::FIRST }))
     }
 
+    /// Like [`Self::unlock`], but passes over the data of volumes and the checksum. [`Reader::volume_data`] authenticates
+    /// that data as it reads it, so the caller must be able to undo what it does with a volume's first part.
+    pub fn unlock_index(mut self, passphrase: &[u8]) -> Result<(Contents, Reader<R>), Error> {
+        let cipher = Cipher::new(self.header, passphrase).map(Arc::new);
+        let indexed = cipher.and_then(|cipher| {
+            let mut reader = Reader { input: &mut self.input, cipher, position: Position::FIRST };
+            reader.seek(Position::FIRST)?;
+            let contents = reader.contents(self.checksum_offset, Reader::skip_data)?;
+            Ok((contents, reader.cipher, reader.position))
+        });
+        match indexed {
+            Ok((contents, cipher, end)) if end.offset == self.checksum_offset => {
+                Ok((contents, Reader { input: self.input, cipher, position: Position::FIRST }))
+            }
+            Err(Error::Io(error)) => Err(error.into()),
+            // Only the checksum tells damage from a wrong passphrase, or from the records of a later release.
+            _ => self.unlock(passphrase),
+        }
+    }
+
     fn authenticate(&mut self, passphrase: &[u8]) -> Result<(Contents, Arc<Cipher>), Error> {
         let cipher = Arc::new(Cipher::new(self.header, passphrase)?);
         let mut checksum = Checksum::start(&self.header)?;
@@ -69,19 +89,12 @@ impl<R: Read + Seek> Unverified<R> {
         self.input.seek(SeekFrom::Start(Position::FIRST.offset))?;
         let records = self.input.by_ref().take(self.checksum_offset - Position::FIRST.offset);
         let mut reader = Reader { input: Checksummed { input: records, checksum }, cipher, position: Position::FIRST };
-        let manifest = serde_json::from_slice::<Manifest>(&reader.secret_record()?);
-        let manifest = manifest.map_err(|error| Error::Damaged(format!("manifest: {error}")))?;
-        if manifest.version > recovery::VERSION {
-            return Err(Error::Format(manifest.version));
-        }
-        reader.copy_data(&mut io::sink())?;
-        let lists_volumes = self.header[7] != VERSION_WITHOUT_VOLUMES || reader.position.offset < self.checksum_offset;
-        let volumes = if lists_volumes { Some(reader.volumes()?) } else { None };
+        let contents = reader.contents(self.checksum_offset, |reader| reader.copy_data(&mut io::sink()))?;
         // A later release may append records.
         io::copy(&mut reader.input, &mut io::sink())?;
         let Reader { input: Checksummed { checksum, .. }, cipher, .. } = reader;
         expect_checksum(&mut self.input, &checksum.finish()?)?;
-        Ok((Contents { manifest, volumes }, cipher))
+        Ok((contents, cipher))
     }
 }
 
@@ -138,7 +151,7 @@ impl<R: Read + Seek> Intact<R> {
     }
 }
 
-/// A backup that was decrypted once without an error.
+/// An unlocked backup. Every record that it reads is authenticated.
 pub struct Reader<R> {
     input: R,
     cipher: Arc<Cipher>,
@@ -197,13 +210,45 @@ impl<R: Read + Seek> Reader<R> {
         Ok(VolumeData { reader, later_pieces, record: Vec::new(), consumed: 0, ended: false })
     }
 
+    /// Like [`Self::copy_data`], but reads only the lengths and the empty record, whose position is authenticated.
+    fn skip_data(&mut self) -> Result<u64, Error> {
+        let mut bytes = 0;
+        loop {
+            let mut next = self.position;
+            let length = self.record_length()?;
+            if length <= pki::ENVELOPE_BYTES {
+                self.seek(self.position)?;
+                return self.record().map(|_| bytes);
+            }
+            bytes += (length - pki::ENVELOPE_BYTES) as u64;
+            next.advance(length);
+            self.seek(next)?;
+        }
+    }
+
     fn seek(&mut self, position: Position) -> io::Result<()> {
         self.position = position;
         self.input.seek(SeekFrom::Start(position.offset)).map(drop)
     }
 }
 
+/// Moves a reader past a volume's data, and returns its size.
+type PassOverData<R> = fn(&mut Reader<R>) -> Result<u64, Error>;
+
 impl<R: Read> Reader<R> {
+    /// Reads from the first record to the end of the list of volumes.
+    fn contents(&mut self, checksum_offset: u64, pass_over_data: PassOverData<R>) -> Result<Contents, Error> {
+        let manifest = serde_json::from_slice::<Manifest>(&self.secret_record()?);
+        let manifest = manifest.map_err(|error| Error::Damaged(format!("manifest: {error}")))?;
+        if manifest.version > recovery::VERSION {
+            return Err(Error::Format(manifest.version));
+        }
+        self.copy_data(&mut io::sink())?;
+        let lists_volumes = self.cipher.header[7] != VERSION_WITHOUT_VOLUMES || self.position.offset < checksum_offset;
+        let volumes = if lists_volumes { Some(self.volumes(pass_over_data)?) } else { None };
+        Ok(Contents { manifest, volumes })
+    }
+
     /// Copies up to the next empty record, and returns the number of bytes.
     fn copy_data(&mut self, out: &mut impl Write) -> Result<u64, Error> {
         let mut bytes = 0;
@@ -217,7 +262,7 @@ impl<R: Read> Reader<R> {
         }
     }
 
-    fn volumes(&mut self) -> Result<Vec<Volume>, Error> {
+    fn volumes(&mut self, pass_over_data: PassOverData<R>) -> Result<Vec<Volume>, Error> {
         let mut catalog = Catalog::default();
         loop {
             let id = self.record()?;
@@ -225,7 +270,7 @@ impl<R: Read> Reader<R> {
                 return catalog.finish().ok_or_else(|| Error::Damaged("a volume lacks its last piece".into()));
             }
             let data = self.position;
-            let bytes = self.copy_data(&mut io::sink())?;
+            let bytes = pass_over_data(self)?;
             let end = self.record()?;
             catalog.add(decode(&id)?, decode(&end)?, bytes, data);
         }
@@ -237,27 +282,33 @@ impl<R: Read> Reader<R> {
     }
 
     fn secret_record(&mut self) -> Result<Zeroizing<Vec<u8>>, Error> {
-        let number = self.position.records_before + 1;
-        let damaged = || Error::Damaged(format!("record {number} is missing or was modified"));
-        let mut read = |into: &mut [u8]| match self.input.read_exact(into) {
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(damaged()),
-            other => Ok(other?),
-        };
-        let mut length = [0; 4];
-        read(&mut length)?;
-        let length = u32::from_le_bytes(length) as usize;
-        if length > MAX_RECORD_BYTES {
-            return Err(damaged());
-        }
-        let mut sealed = vec![0; length];
-        read(&mut sealed)?;
-        let context = self.cipher.context(self.position);
-        self.position.advance(length);
-        pki::open(&self.cipher.key, &context, &sealed).map_err(|error| match error {
-            PkiError::WrongKey { .. } if number == 1 => Error::WrongPassphrase,
-            _ => damaged(),
+        let position = self.position;
+        let mut sealed = vec![0; self.record_length()?];
+        self.read_exact(&mut sealed)?;
+        self.position.advance(sealed.len());
+        pki::open(&self.cipher.key, &self.cipher.context(position), &sealed).map_err(|error| match error {
+            PkiError::WrongKey { .. } if position == Position::FIRST => Error::WrongPassphrase,
+            _ => damaged_at(position),
         })
     }
+
+    fn record_length(&mut self) -> Result<usize, Error> {
+        let mut length = [0; 4];
+        self.read_exact(&mut length)?;
+        let length = u32::from_le_bytes(length) as usize;
+        if length > MAX_RECORD_BYTES { Err(damaged_at(self.position)) } else { Ok(length) }
+    }
+
+    fn read_exact(&mut self, into: &mut [u8]) -> Result<(), Error> {
+        match self.input.read_exact(into) {
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(damaged_at(self.position)),
+            other => Ok(other?),
+        }
+    }
+}
+
+fn damaged_at(position: Position) -> Error {
+    Error::Damaged(format!("record {} is missing or was modified", position.records_before + 1))
 }
 
 fn decode<M: Message + Default>(record: &[u8]) -> Result<M, Error> {

@@ -97,6 +97,29 @@ fn the_snapshot_and_the_volumes_are_encrypted_and_read_back_in_any_order() {
 }
 
 #[test]
+fn the_index_and_the_data_together_notice_every_change_to_a_record() {
+    let (file, written) = write(true, &small_stream()).unwrap();
+    let index = |file: &[u8], passphrase: &[u8]| Unverified::open(Cursor::new(file.to_vec()))?.unlock_index(passphrase);
+    assert_eq!(index(&file, PASSPHRASE).unwrap().0.volumes, written.volumes);
+    assert!(matches!(index(&file, b"wrong horse"), Err(Error::WrongPassphrase)));
+    let mut found_in_data = 0;
+    for at in 0..file.len() - CHECKSUM_BYTES {
+        assert!(index(&file[..at + CHECKSUM_BYTES], PASSPHRASE).is_err(), "cut at {at}");
+        let mut changed = file.clone();
+        changed[at] ^= 0x80;
+        match index(&changed, PASSPHRASE) {
+            Ok((contents, reader)) => {
+                let mut data = reader.volume_data(Cursor::new(&changed), &contents.volumes.unwrap()[0]).unwrap();
+                assert!(data.read(&mut [0; 1]).is_err(), "byte {at}");
+                found_in_data += 1;
+            }
+            Err(error) => assert!(matches!(error, Error::Damaged(_) | Error::NotABackup), "byte {at}: {error}"),
+        }
+    }
+    assert_eq!(found_in_data, pki::ENVELOPE_BYTES + b"row".len(), "the index reads all but the volume's data");
+}
+
+#[test]
 fn a_backup_without_volumes_keeps_version_1_and_its_record_order() {
     let parts = [&[head(), snapshot(b"one")][..], &volume("db", b"", State::NotRequested), &[Part::End(BackupEnd {})]];
     let (file, _) = write(false, &parts.concat()).unwrap();

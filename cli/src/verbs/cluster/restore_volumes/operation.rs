@@ -9,6 +9,7 @@ use trellis_proto::api::restore_volume::{Delay, State};
 use trellis_proto::api::restores_client::RestoresClient;
 use trellis_proto::api::{BackupVolume, BeginRestoreRequest, RestoreStatus, RestoreVolume, StageRestoreRequest};
 
+use super::verification::{self, Verification};
 use super::{Archives, Args, RETRY_PAUSE, Target, is_refusal, message, not_restored};
 use crate::error::CliError;
 use crate::output::escaped;
@@ -20,6 +21,8 @@ use crate::verbs::volume::send_archive;
 
 /// Admission may call webhooks for every volume.
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(300);
+/// After progress, the next step is usually quick.
+const FIRST_POLL_PERIOD: Duration = Duration::from_millis(10);
 /// The least time to wait for an unreachable control plane.
 const CONTROL_PLANE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The least time to wait without progress while nothing fails.
@@ -40,6 +43,8 @@ pub(super) struct Operation<'a> {
     pub resume: &'a str,
     /// The restore to resume. If that has ended meanwhile, no new one begins.
     pub id: Option<String>,
+    /// Unless it is done, an archive that cannot be read cancels the restore.
+    pub verification: Verification,
 }
 
 impl Operation<'_> {
@@ -47,10 +52,12 @@ impl Operation<'_> {
         let mut status = self.begin(goal).await?;
         let node_timeout = Duration::from_secs(self.args.node_timeout);
         let (mut previous, mut progress_at, mut failing_since) = (RestoreStatus::default(), Instant::now(), None);
+        let mut poll_period = FIRST_POLL_PERIOD;
         loop {
             report(&previous, &status);
             if !previous.volumes.iter().map(RestoreVolume::state).eq(status.volumes.iter().map(RestoreVolume::state)) {
                 (progress_at, failing_since) = (Instant::now(), None);
+                poll_period = FIRST_POLL_PERIOD;
             }
             if has_reached(&status, goal) {
                 return Ok(());
@@ -72,7 +79,8 @@ impl Operation<'_> {
             if has_timed_out || !restore_status::is_in_progress(&status) || is_out_of_reach(&status, goal) {
                 return Err(CliError::Local(describe_remaining(&status, &errors, self.resume)));
             }
-            sleep(if errors.is_empty() { POLL_PERIOD } else { RETRY_PAUSE }).await;
+            sleep(if errors.is_empty() { poll_period } else { RETRY_PAUSE }).await;
+            poll_period = (poll_period * 3 / 2).min(POLL_PERIOD);
             let next = self.poll(&status.id, node_timeout.max(CONTROL_PLANE_TIMEOUT)).await?;
             previous = std::mem::replace(&mut status, next);
         }
@@ -123,6 +131,9 @@ impl Operation<'_> {
             match sent {
                 Ok(()) => eprintln!("Staged {}: {}.", escaped(&name_of(volume)), size(volume.bytes)),
                 Err(error) if is_refusal(&error) => return Err(error),
+                Err(error @ CliError::Local(_)) if self.verification == Verification::WhileStaging => {
+                    return Err(verification::cancel(self.session, &status.id, &error).await);
+                }
                 Err(error) => {
                     errors.insert(volume.name.clone(), message(&error));
                     // The member may be gone, and the next poll finds another.
@@ -133,6 +144,7 @@ impl Operation<'_> {
         Ok(errors)
     }
 
+    /// A local error means that the archive could not be read.
     async fn send(&self, id: &str, archive: usize, volume: &RestoreVolume) -> Result<(), CliError> {
         let progress = Progress::new(&name_of(volume), volume.bytes);
         let first = StageRestoreRequest { id: id.to_owned(), volume: volume.name.clone(), ..Default::default() };
