@@ -9,6 +9,8 @@ use crate::{Error, Result};
 const DIRECTORIES: u32 = 100;
 const FILES_PER_DIRECTORY: u32 = 1000;
 const SMALL_FILE_KIB: u32 = 4;
+/// Holds discarded small files until the last round.
+const DISCARDED: &str = "/var/lib/trellis/node-agent/bench-discarded";
 /// Of the names and contents of the files below the current directory.
 const CHECKSUM: &str = "find . -type f | LC_ALL=C sort | xargs -r cksum | cksum";
 
@@ -44,6 +46,16 @@ impl Input {
         };
         directory.run(&format!("{script}; sync -f .; {CHECKSUM}"))
     }
+
+    /// Empties a directory that holds the tree. ext4 without a journal creates files slowly for a minute after it has
+    /// deleted many, which would slow down whoever is measured next, so small files are only moved away.
+    pub fn discard(self, directory: &Directory<'_>) -> Result<()> {
+        let script = match self {
+            Self::LargeFile { .. } => "rm data".to_owned(),
+            Self::SmallFiles => format!("mkdir -p {DISCARDED}; mv ./* $(mktemp -d -p {DISCARDED})"),
+        };
+        directory.run(&format!("{script}; sync -f .")).map(drop)
+    }
 }
 
 /// A directory on a node.
@@ -72,7 +84,8 @@ impl Directory<'_> {
         Err(Error::format(format!("{} on {}", self.path, self.node), "its files differ from the original"))
     }
 
+    /// Deletes its contents, and all that was discarded on its node.
     pub fn clear(&self) -> Result<()> {
-        self.run("find . -mindepth 1 -delete; sync -f .").map(drop)
+        self.run(&format!("rm -rf {DISCARDED}; find . -mindepth 1 -delete; sync -f .")).map(drop)
     }
 }

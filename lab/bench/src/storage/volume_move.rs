@@ -53,15 +53,19 @@ pub(crate) fn run(bench: &mut Bench<'_>) -> Result<()> {
             bench.progress.now(&format!("moving {input}, round {round} of {}", bench.rounds(ROUNDS)));
             theirs.push(tar(lab, &volume, &source.name, (&target.name, &target.address.to_string()))?);
             ours.push(move_to(bench, &volume, &target.name, || ())?);
-            // Only now, because a file system can be slower just after it has deleted many files.
-            Directory { lab, node: &target.name, path: SCRATCH }.verify(&checksum)?;
             Directory { lab, node: &target.name, path: &path }.verify(&checksum)?;
-            shell(lab, &target.name, &format!("rm -r {SCRATCH} && sync -f {VOLUMES}"))?;
+            let scratch = Directory { lab, node: &target.name, path: SCRATCH };
+            scratch.verify(&checksum)?;
+            input.discard(&scratch)?;
             std::mem::swap(&mut source, &mut target);
         }
         let name = format!("move of a volume with {input}");
         bench.report.add(Figure::beside(name, "s", ours, "tar | tar, sync", theirs, Aim::RatioAtMost(1.5)).paired());
         Directory { lab, node: &source.name, path: &path }.clear()?;
+    }
+    for node in [one, other] {
+        shell(lab, &node.name, &format!("mkdir -p {SCRATCH}"))?;
+        Directory { lab, node: &node.name, path: SCRATCH }.clear()?;
     }
     bench.api.remove(Resource::PersistentVolumeClaim, "default", CLAIM, None)
 }
@@ -113,7 +117,7 @@ fn move_to(bench: &Bench<'_>, volume: &str, node: &str, mut sample: impl FnMut()
 /// Both ends of tar use the socket directly, with 256 KiB records. Like a move, it copies exact times and extended
 /// attributes, and syncs. The copy stays in [`SCRATCH`].
 fn tar(lab: &Namespaces, volume: &str, source: &str, (target, address): (&str, &str)) -> Result<f64> {
-    shell(lab, target, &format!("mkdir {SCRATCH} && sync -f {SCRATCH}"))?;
+    shell(lab, target, &format!("mkdir -p {SCRATCH} && sync -f {SCRATCH}"))?;
     let receive = format!(
         "timeout 300 busybox nc -l -p {PORT} -e sh -c 'exec /bin/tar --xattrs --numeric-owner -B -b 512 -xf - -C {SCRATCH}' && sync -f {SCRATCH}"
     );

@@ -40,10 +40,10 @@ fn measure(bench: &mut Bench<'_>, volume: &Directory<'_>) -> Result<()> {
             backups.restic.push(restic.back_up()?);
             backups.trellis.push(seconds(|| run_command(&mut trellis(bench, &["backup"], &file)))?);
 
-            // Each restore follows the deletion of one copy.
-            volume.clear()?;
+            input.discard(volume)?;
             restores.restic.push(restic.restore(restored.path)?);
             restored.verify(&checksum)?;
+            input.discard(&restored)?;
             restic.remove_all()?;
             restores.trellis.push(seconds(|| run_command(&mut trellis(bench, &restore, &file)))?);
             volume.verify(&checksum)?;
