@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
+use tonic::Code;
 use trellis_proto::api::restore_status::Phase;
 use trellis_proto::api::restore_volume::{Delay, State};
 use trellis_proto::api::restores_client::RestoresClient;
@@ -131,7 +132,7 @@ impl Operation<'_> {
             match sent {
                 Ok(()) => eprintln!("Staged {}: {}.", escaped(&name_of(volume)), size(volume.bytes)),
                 Err(error) if is_refusal(&error) => return Err(error),
-                Err(error @ CliError::Local(_)) if self.verification == Verification::WhileStaging => {
+                Err(error) if self.verification == Verification::WhileStaging && is_bad_archive(&error) => {
                     return Err(verification::cancel(self.session, &status.id, &error).await);
                 }
                 Err(error) => {
@@ -144,7 +145,6 @@ impl Operation<'_> {
         Ok(errors)
     }
 
-    /// A local error means that the archive could not be read.
     async fn send(&self, id: &str, archive: usize, volume: &RestoreVolume) -> Result<(), CliError> {
         let progress = Progress::new(&name_of(volume), volume.bytes);
         let first = StageRestoreRequest { id: id.to_owned(), volume: volume.name.clone(), ..Default::default() };
@@ -154,6 +154,14 @@ impl Operation<'_> {
         let sent = send_archive(first, chunk, self.archives.open(archive)?, &progress, call).await;
         progress.clear();
         sent.map(drop)
+    }
+}
+
+/// Whether [`Operation::send`] could not read its archive, or the node has refused that.
+fn is_bad_archive(error: &CliError) -> bool {
+    match error {
+        CliError::Server(status) => status.code() == Code::InvalidArgument,
+        other => matches!(other, CliError::Local(_)),
     }
 }
 
