@@ -10,7 +10,7 @@ use trellis_model::storage::{self, csi};
 use trellis_proto::api::ProvisionVolumeRequest;
 use trellis_proto::api::restores_client::RestoresClient;
 
-use super::{Archives, Args, select};
+use super::{Archives, Args, Target, select, verification};
 use crate::error::CliError;
 use crate::output::escaped;
 use crate::session::Session;
@@ -28,7 +28,9 @@ pub(super) async fn replace_volumes(
 ) -> Result<bool, CliError> {
     let saved: Vec<_> = archives.volumes.iter().map(|volume| &volume.id).collect();
     let mut requests = Vec::new();
+    let mut targets = Vec::new();
     for candidate in select(&saved, cluster, args).0 {
+        targets.push(Target { archive: candidate.archive, volume: candidate.id.name.clone() });
         let Some(volume) = cluster.iter().find(|volume| volume.name() == candidate.id.name) else { continue };
         let class = args.map_class.iter().find(|(old, _)| old == storage::volume_class(volume));
         if awaits_restore(volume) && (class.is_some() || csi::source(volume).is_some()) {
@@ -40,6 +42,10 @@ pub(super) async fn replace_volumes(
             };
             requests.push(replace(session, candidate.id.claim, request));
         }
+    }
+    if !requests.is_empty() {
+        verification::of_others(archives, &targets).await?;
+        verification::of_targets(archives, &targets).await?;
     }
     let outcomes: Vec<_> = stream::iter(requests).buffered(CONCURRENT_CALLS).collect().await;
     Ok(outcomes.into_iter().collect::<Result<Vec<bool>, _>>()?.contains(&true))
