@@ -105,7 +105,7 @@ pub(super) struct Held {
 
 /// A volume's contents at the time of the freeze.
 pub(super) enum Copied {
-    Tree { name: String, layout: Option<Layout>, copy: LocalCopy },
+    Tree { name: String, layout: Option<Layout>, copy: Box<LocalCopy> },
     LastPass { name: String, kept: Kept },
 }
 
@@ -233,7 +233,7 @@ impl Held {
         self.check_still_frozen()?;
         let Some(copy) = self.copy.take() else { return Ok(CopyOutcome::NoRoom(self)) };
         let layout = self.volume.location.layout();
-        Ok(CopyOutcome::Copied(Box::new(Copied::Tree { name, layout, copy })))
+        Ok(CopyOutcome::Copied(Box::new(Copied::Tree { name, layout, copy: Box::new(copy) })))
     }
 
     /// Returns the chunk that ends the archive.
