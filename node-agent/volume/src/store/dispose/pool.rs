@@ -61,6 +61,19 @@ impl Pool {
         }
     }
 
+    /// Like dropping it, but reports a failure.
+    pub fn close(self) -> io::Result<()> {
+        self.erase()
+    }
+
+    /// Unlike a `Scratch`, it detaches no mounts: that would follow a link that a Pod has put in its place.
+    fn erase(&self) -> io::Result<()> {
+        match trellis_sandbox::remove_tree(&self.path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed,
+        }
+    }
+
     /// Reports any write error of the file system since the pool was created.
     pub fn sync(&self) -> io::Result<()> {
         Ok(rustix::fs::syncfs(&self.directory)?)
@@ -73,6 +86,14 @@ impl Drop for Pool {
         match trellis_sandbox::remove_tree(&self.path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => tracing::warn!(%error, "cannot remove a pool"),
             _ => {}
+        }
+    }
+}
+
+impl Drop for Pool {
+    fn drop(&mut self) {
+        if let Err(error) = self.erase() {
+            tracing::warn!(%error, "cannot remove received files; they go with their staging directory");
         }
     }
 }

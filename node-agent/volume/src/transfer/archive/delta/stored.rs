@@ -59,7 +59,7 @@ pub(in crate::transfer::archive) fn unpack_stored(input: &mut dyn Read, root: &P
     }
     files.writeback.wait_for_sync().map_err(file_error("sync", b""))?;
     // Removing the pool changes the root's times.
-    drop(files);
+    files.pool.close().map_err(file_error("remove a directory in", b""))?;
     let summary = tree.close()?;
     if summary.entries == 0 {
         return Err(ArchiveError::NoEntries);
