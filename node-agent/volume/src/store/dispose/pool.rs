@@ -82,16 +82,6 @@ impl Pool {
 
 impl Drop for Pool {
     fn drop(&mut self) {
-        // Unlike a `Scratch`, this resolves no link that a Pod has put in the directory's place.
-        match trellis_sandbox::remove_tree(&self.path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => tracing::warn!(%error, "cannot remove a pool"),
-            _ => {}
-        }
-    }
-}
-
-impl Drop for Pool {
-    fn drop(&mut self) {
         if let Err(error) = self.erase() {
             tracing::warn!(%error, "cannot remove received files; they go with their staging directory");
         }
