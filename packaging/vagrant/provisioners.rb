@@ -7,8 +7,8 @@ module Trellis
     extend self
 
     UPLOAD = "/tmp/trellis.tar.gz"
-    # The Pods of a chaos test report to this port of their node.
-    CHAOS_PORT = 7947
+    # The Pods of a chaos test connect to these ports of their node: those of the cluster checks, and the data clients.
+    CHAOS_PORTS = "7947,7948"
 
     # /tmp may be in memory, and too small for unpacked debug programs. A tarball from Windows has no execute bits.
     def install
@@ -35,7 +35,7 @@ module Trellis
         ufw allow 6443,2380,10250/tcp
         ufw allow 7946,4789,51820/udp
         ufw allow from #{pods} to any port 553
-        ufw allow from #{pods} to any port #{CHAOS_PORT} proto tcp
+        ufw allow from #{pods} to any port #{CHAOS_PORTS} proto tcp
         ufw route allow from #{pods}
         ufw route allow to #{pods}
         #{%w[from to].map { |side| "ufw route allow #{side} #{Topology::IPV6_PODS}" }.join("; ") if Topology.dual_stack?}
