@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{Node, PersistentVolume};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::CSINode;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Code;
@@ -16,13 +16,13 @@ use trellis_base::reader;
 use trellis_controllers::reconcile::Item;
 use trellis_model::capabilities::{Capabilities, Capability};
 use trellis_model::storage::csi::{self, Assignment, TRANSFER_NODE};
-use trellis_model::{Resource, node_affinity};
+use trellis_model::{Resource, node_affinity, storage};
 use trellis_proto::patience::stretched;
 use trellis_store::Store;
 
 use super::agent::Detail;
 use super::snapshot::{node_of_pod, running_users};
-use super::{Refusal, Volume, VolumeError, VolumeOps};
+use super::{Refusal, Volume, VolumeError, VolumeOps, claim_of};
 
 /// For a driver that has not reported an error.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(120);
@@ -83,7 +83,7 @@ impl VolumeOps {
     async fn try_open(&self, request: &Request, preferred: Option<&str>) -> Result<Volume, VolumeError> {
         let store = self.ops().store();
         let mut volume = self.transferable(&request.volume)?;
-        let pods = running_users(store, std::slice::from_ref(&volume));
+        let pods = pods_of(store, &volume);
         let pod_nodes: Vec<&str> = pods.iter().filter_map(|pod| node_of_pod(&pod.object)).collect();
         let node = choose_node(&volume, &hosts(store, &volume), &pod_nodes, preferred)?;
         let value = format!("{node}/{}", request.id);
@@ -116,7 +116,7 @@ impl VolumeOps {
     pub fn is_needed_elsewhere(&self, name: &str, node: &str) -> bool {
         let store = self.ops().store();
         let Some(volume) = reader::get::<PersistentVolume>(store, "", name) else { return false };
-        let mut pods = running_users(store, std::slice::from_ref(&volume));
+        let mut pods = pods_of(store, &volume);
         pods.retain(|pod| !pod.deleting());
         let has_pod_here = pods.iter().any(|pod| node_of_pod(&pod.object) == Some(node));
         csi::is_single_node(&volume.object) && !pods.is_empty() && !has_pod_here
@@ -130,7 +130,7 @@ impl VolumeOps {
 
     /// Stops the Pods on those nodes that a controller will replace.
     pub(super) async fn stop_users_on(&self, volume: &Volume, nodes: &[String]) -> Result<(), VolumeError> {
-        for pod in running_users(self.ops().store(), std::slice::from_ref(volume)) {
+        for pod in pods_of(self.ops().store(), volume) {
             let is_there = nodes.iter().any(|node| node_of_pod(&pod.object) == Some(node));
             // A Pod that cannot mount the disk stays pending.
             let has_started =
@@ -168,6 +168,17 @@ pub(super) async fn expire_requests(ops: &VolumeOps) {
 
 pub(super) fn is_disk(volume: &Volume) -> bool {
     csi::source(&volume.object).is_some()
+}
+
+/// A restore's new disk already names the claim, whose Pods still use another volume.
+fn pods_of(store: &Store, disk: &Volume) -> Vec<Item<Pod>> {
+    let Some((namespace, name)) = claim_of(disk) else { return Vec::new() };
+    let claim = reader::get::<PersistentVolumeClaim>(store, &namespace, &name);
+    let bound_to = claim.as_ref().and_then(|claim| storage::volume_name(&claim.object));
+    if bound_to.is_some_and(|volume| volume != disk.name()) {
+        return Vec::new();
+    }
+    running_users(store, std::slice::from_ref(disk))
 }
 
 fn is_attaching(error: &VolumeError) -> bool {
