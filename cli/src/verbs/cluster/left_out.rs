@@ -25,6 +25,11 @@ pub(crate) fn label(id: &BackupVolume) -> String {
     if id.claim.is_empty() { format!("{}{node}", id.name) } else { format!("{} ({}{node})", id.claim, id.name) }
 }
 
+/// For the list of volumes whose data a restore replaces. Only a CSI volume has no node.
+pub(crate) fn replaced_label(volume: &BackupVolume) -> String {
+    if volume.node.is_empty() { format!("{}: a CSI volume, which has no trash", label(volume)) } else { label(volume) }
+}
+
 /// Indented lines, safe for a terminal.
 pub(crate) fn bullets(lines: impl IntoIterator<Item = String>) -> String {
     lines.into_iter().map(|line| format!("  {}\n", output::escaped(&line).replace('\n', " "))).collect()

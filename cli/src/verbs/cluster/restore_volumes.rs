@@ -395,8 +395,8 @@ async fn inspect_all(session: &Session, candidates: &mut [Candidate], args: &Arg
 }
 
 fn confirm(candidates: &[Candidate], taken: Timestamp, consent: Consent) -> Result<(), CliError> {
-    let replaced =
-        bullets(candidates.iter().filter(|candidate| candidate.may_lose_data()).map(|candidate| label(&candidate.id)));
+    let losing = candidates.iter().filter(|candidate| candidate.may_lose_data());
+    let replaced = bullets(losing.map(|candidate| super::left_out::replaced_label(&candidate.id)));
     if replaced.is_empty() {
         return Ok(());
     }

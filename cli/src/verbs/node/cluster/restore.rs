@@ -126,7 +126,7 @@ fn confirm_on_member(args: &Args, backup: &Backup) -> Result<(), CliError> {
     if !replaced.is_empty() {
         consequences += &format!(
             " The current data of these volumes is replaced by the backup's, unless you pass --objects-only:\n{}",
-            left_out::bullets(replaced.into_iter().map(|volume| left_out::label(&volume.id)))
+            left_out::bullets(replaced.into_iter().map(|volume| left_out::replaced_label(&volume.id)))
         );
     }
     prompt::confirm(args.yes, &consequences)

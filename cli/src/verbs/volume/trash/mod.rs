@@ -180,7 +180,10 @@ pub(crate) async fn print_undo(session: &Session, claims: &[String], started: In
     let Ok(Ok(trash)) = tokio::time::timeout(HINT_TIMEOUT, fetch(session, scope)).await else { return };
     let commands = undo_commands(&trash, claims, started.elapsed());
     if !commands.is_empty() {
-        eprintln!("The replaced data is in the trash for up to {}. To bring it back:", listing::ttl(&trash));
+        eprintln!(
+            "The replaced data of local volumes is in the trash for up to {}. To bring it back:",
+            listing::ttl(&trash)
+        );
         commands.iter().for_each(|command| eprintln!("  {}", escaped(command)));
     }
 }
