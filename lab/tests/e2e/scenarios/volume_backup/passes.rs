@@ -109,6 +109,8 @@ pub(super) fn full_disk(_: &mut Cluster) -> Outcome {
     eprintln!("{}", ran.stderr);
 
     shell(cluster, POD, "rm -f /data/large; sync -f /data");
+    // On a disk this full, the trash would not keep the replaced data, so the restore would be refused.
+    cluster.trellis(&["cluster", "settings", "set", "volume-trash-ttl=0"]).ok();
     with_file(cluster, "restore", &file, &RESTORE).ok();
     assert_eq!(checksum(), expected);
     Outcome::Passed
