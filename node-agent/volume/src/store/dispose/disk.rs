@@ -81,7 +81,21 @@ impl Directory {
         Ok(self.child(name)?.is_some())
     }
 
+    /// Follows no link. Returns whether a directory of that name remains.
+    fn remove_unless_directory(&self, name: impl AsRef<OsStr>) -> io::Result<bool> {
+        match rustix::fs::unlinkat(&self.0, name.as_ref(), AtFlags::empty()) {
+            Ok(()) | Err(Errno::NOENT) => Ok(false),
+            Err(Errno::ISDIR) => Ok(true),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// The name is reserved, so a Pod's file or link that has it is removed.
     fn create(&self, name: &str) -> io::Result<Self> {
+        if let Some(existing) = self.child(name)? {
+            return Ok(existing);
+        }
+        self.remove_unless_directory(name)?;
         match rustix::fs::mkdirat(&self.0, name, Mode::RWXU) {
             Ok(()) | Err(Errno::EXIST) => self.child(name)?.ok_or_else(|| Errno::NOTDIR.into()),
             Err(error) => Err(error.into()),
@@ -305,7 +319,11 @@ impl Disk {
                 return Ok(());
             }
             let mut garbage = Vec::new();
-            for name in staging.names()?.into_iter().filter(|name| name != JOB) {
+            for name in staging.names()? {
+                let is_directory = staging.remove_unless_directory(&name)?;
+                if !is_directory || name == JOB {
+                    continue;
+                }
                 // Another node that is still filling it can then no longer install it.
                 let renamed = random_name();
                 staging.rename(name, &renamed)?;
@@ -344,6 +362,7 @@ impl DiskStaging<'_> {
         let keep = || -> io::Result<()> {
             self.scratch.create(&marker(owner))?;
             rustix::fs::syncfs(self.scratch.0.as_fd())?;
+            self.staging.remove_unless_directory(JOB)?;
             self.staging.rename(&self.name, JOB)
         };
         keep().map_err(io_error("stage data on", &self.disk.key))

@@ -83,13 +83,31 @@ fn after_a_power_cut_at_any_step_a_disk_has_all_old_or_all_new_files() {
 }
 
 #[test]
-fn a_link_in_place_of_the_staging_directory_is_not_followed() {
-    let root = tempfile::tempdir().unwrap();
+fn a_pods_entries_with_reserved_names_are_removed_and_not_followed() {
     let outside = tempfile::tempdir().unwrap();
     fs::create_dir(outside.path().join("kept")).unwrap();
-    symlink(outside.path(), root.path().join(STAGING_DIRECTORY)).unwrap();
-    let disk = Disk::open(root.path(), &random_name()).unwrap();
-    disk.settle(None).unwrap();
-    assert!(disk.stage().is_err());
-    assert!(outside.path().join("kept").is_dir());
+    for name in [".trellis-restore", ".trellis-restore/job", ".trellis-restore/other"] {
+        for is_link in [true, false] {
+            let root = tempfile::tempdir().unwrap();
+            let entry = root.path().join(name);
+            fs::create_dir_all(entry.parent().unwrap()).unwrap();
+            if is_link {
+                symlink(outside.path(), &entry).unwrap();
+            } else {
+                fs::write(&entry, "old").unwrap();
+            }
+            let disk = Disk::open(root.path(), &random_name()).unwrap();
+            disk.settle(Some("r")).unwrap();
+            let staging = disk.stage().unwrap();
+            fs::write(staging.path().join("a"), "new").unwrap();
+            staging.keep_for("r").unwrap();
+            drop(staging);
+            assert!(disk.hold("r").unwrap());
+            disk.swap("r").unwrap();
+            disk.release("r").unwrap();
+            assert_eq!(Fixture { disk, root }.files(), ["a=new"], "{name}, link: {is_link}");
+            assert_eq!(fs::read_dir(outside.path()).unwrap().count(), 1);
+            assert!(outside.path().join("kept").is_dir());
+        }
+    }
 }
