@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep};
 use trellis_model::backup::{awaits_restore, restore_of};
 use trellis_proto::api::CheckDiskRequest;
 use trellis_proto::api::restores_client::RestoresClient;
+use trellis_proto::patience::stretched;
 
 use super::mounter::{Reservation, Target};
 use super::record::{Publication, State, VolumeId};
@@ -182,7 +183,7 @@ impl Csi {
             if Arc::strong_count(&loan) > 2 {
                 used_at = Instant::now();
                 loan.recalled.send_if_modified(|was| is_needed && !std::mem::replace(was, true));
-            } else if is_needed || used_at.elapsed() >= LINGER {
+            } else if is_needed || used_at.elapsed() >= stretched(LINGER) {
                 loans.remove(&id);
                 break;
             }
