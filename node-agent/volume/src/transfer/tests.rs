@@ -64,19 +64,19 @@ impl Agent for Events {
     }
 }
 
-struct Node {
-    ctx: Arc<Context>,
+pub(super) struct Node {
+    pub ctx: Arc<Context>,
     events: Arc<Events>,
     /// Has the volumes: the data directory, or a `nodePath`.
-    disk: PathBuf,
+    pub disk: PathBuf,
     _dir: tempfile::TempDir,
 }
 
 const DATA_DIRECTORY: &str = "agent";
-const NODE_PATH: &str = "ssd";
+pub(super) const NODE_PATH: &str = "ssd";
 
 impl Node {
-    fn new(disk: &str) -> Self {
+    pub fn new(disk: &str) -> Self {
         install_crypto();
         let ca = CertificateAuthority::create("test").unwrap();
         let issued = ca.issue(&Identity::Agent("n1".into())).unwrap();

@@ -107,3 +107,39 @@ impl Write for Writer<'_> {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+    use crate::transfer::tests::{NODE_PATH, Node};
+
+    #[test]
+    fn a_pass_that_overflows_to_a_disk_is_sent_unchanged() {
+        let node = Node::new(NODE_PATH);
+        let absent = node.disk.join("absent");
+        // No step of the backlog is a multiple of this pattern's length.
+        let pattern: Vec<u8> = (0..251).collect();
+        let data = pattern.repeat(3 * MEMORY_BYTES / pattern.len());
+        let cases = [
+            (MEMORY_BYTES, &node.disk, None),
+            (MEMORY_BYTES + 1, &node.disk, Some(&node.disk)),
+            (data.len(), &node.disk, Some(&node.disk)),
+            (data.len(), &absent, Some(&node.ctx.data_dir)),
+        ];
+        for (bytes, own_disk, directory) in cases {
+            let mut backlog = Backlog::default();
+            let mut writer = backlog.writer(&node.ctx, own_disk);
+            for part in data[..bytes].chunks(100_000) {
+                writer.write_all(part).unwrap();
+            }
+            drop(writer);
+            assert_eq!(backlog.directory(), directory, "{bytes} bytes");
+            let mut sent = Vec::new();
+            backlog.send(&mut sent).unwrap();
+            let is_unchanged = sent == data[..bytes];
+            assert!(is_unchanged, "{bytes} bytes");
+        }
+    }
+}
