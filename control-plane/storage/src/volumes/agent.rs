@@ -4,6 +4,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use futures::future::{BoxFuture, FutureExt as _};
 use futures::stream::{self, Stream, StreamExt as _};
 use trellis_apiserver::ops::ApiError;
 use trellis_base::agents::{AgentError, Breakable, breakable};
@@ -46,6 +47,7 @@ pub(super) struct Measurement {
 pub struct Archives {
     chunks: tonic::Streaming<VolumeChunk>,
     node: String,
+    lost: BoxFuture<'static, AgentError>,
     _connection: Box<dyn Send>,
 }
 
@@ -60,7 +62,11 @@ impl Stream for Archives {
     type Item = Result<VolumeChunk, VolumeError>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.chunks.poll_next_unpin(context).map_err(|error| describe(&self.node, error))
+        let next = self.chunks.poll_next_unpin(context);
+        if next.is_pending() {
+            return self.lost.poll_unpin(context).map(|error| Some(Err(error.into())));
+        }
+        next.map_err(|error| describe(&self.node, error))
     }
 }
 
@@ -83,8 +89,10 @@ impl VolumeOps {
         let volumes = volumes.iter().map(json).collect::<Result<_, _>>()?;
         let request = ReadVolumesRequest { volumes, require_unused: users == Users::Refuse };
         let (mut client, guard) = self.connect(node).await?;
-        let chunks = client.read(request).await.map_err(|error| describe(node, error))?.into_inner();
-        Ok(Archives { chunks, node: node.to_owned(), _connection: Box::new(guard) })
+        let reply = self.unless_lost(node, client.read(request)).await?;
+        let chunks = reply.map_err(|error| describe(node, error))?.into_inner();
+        let lost = self.clone().until_lost(node.to_owned()).fuse().boxed();
+        Ok(Archives { chunks, node: node.to_owned(), lost, _connection: Box::new(guard) })
     }
 
     pub(super) async fn write(
@@ -99,7 +107,7 @@ impl VolumeOps {
         let rest = rest.map(|data| WriteVolumeRequest { data, ..WriteVolumeRequest::default() });
         let messages = stream::once(std::future::ready(first)).chain(rest);
         let (mut client, _guard) = self.connect(node).await?;
-        let reply = client.write(with_proof(messages, live)).await;
+        let reply = self.unless_lost(node, client.write(with_proof(messages, live))).await?;
         Ok(reply.map_err(|error| describe(node, error))?.into_inner())
     }
 
@@ -133,7 +141,7 @@ impl VolumeOps {
     ) -> Result<Measurement, VolumeError> {
         let request = MeasureVolumeRequest { volume: json(volume)?, skip_size: detail == Detail::Existence };
         let (mut client, _guard) = self.connect(node).await?;
-        let reply = client.measure(request).await.map_err(|error| describe(node, error))?;
+        let reply = self.unless_lost(node, client.measure(request)).await?.map_err(|error| describe(node, error))?;
         let number = |key: &str| reply.metadata().get(key)?.to_str().ok()?.parse::<u64>().ok();
         let trash = TrashSpace::from_metadata(reply.metadata());
         Ok(Measurement {
@@ -150,7 +158,8 @@ impl VolumeOps {
     pub(super) async fn discard(&self, node: &str, volume: &Volume, live: Option<LiveCopy>) -> Result<(), VolumeError> {
         let request = DiscardVolumeRequest { volume: json(volume)?, fence: volume.revision };
         let (mut client, _guard) = self.connect(node).await?;
-        client.discard(with_proof(request, live)).await.map(drop).map_err(|error| describe(node, error))
+        let reply = self.unless_lost(node, client.discard(with_proof(request, live))).await?;
+        reply.map(drop).map_err(|error| describe(node, error))
     }
 }
 

@@ -83,6 +83,7 @@ enum Piece {
 
 /// One open call to an agent. Dropping it thaws that node's Pods.
 struct Call {
+    ops: VolumeOps,
     node: String,
     steps: mpsc::Sender<CaptureStep>,
     replies: Streaming<CaptureReply>,
@@ -109,7 +110,8 @@ impl Call {
     }
 
     async fn reply(&mut self) -> Result<Reply, Unreadable> {
-        let message = self.replies.message().await.map_err(|status| AgentError::of_transfer(&self.node, status))?;
+        let received = self.ops.unless_lost(&self.node, self.replies.message()).await?;
+        let message = received.map_err(|status| AgentError::of_transfer(&self.node, status))?;
         Ok(message.and_then(|message| message.reply).ok_or(VolumeError::Truncated)?)
     }
 
@@ -215,13 +217,14 @@ impl VolumeOps {
         let mut request = Request::new(ReceiverStream::new(sent));
         // Without it, an agent of release 0.9 expects only one `prepare`.
         request.metadata_mut().insert(PRECOPY_METADATA, 1_u32.into());
-        let response = client.capture(request).await.map_err(describe)?;
+        let response = self.unless_lost(node, client.capture(request)).await?.map_err(describe)?;
         let pending = volumes.iter().map(|volume| Pending {
             name: volume.name().to_owned(),
             state: State::Held,
             in_passes: false,
         });
         Ok(Call {
+            ops: self.clone(),
             node: node.to_owned(),
             steps,
             replies: response.into_inner(),

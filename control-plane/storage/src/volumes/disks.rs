@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
-use k8s_openapi::api::storage::v1::CSINode;
+use k8s_openapi::api::storage::v1::{CSINode, StorageClass};
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Code;
 use trellis_apiserver::ops::WriteOptions;
@@ -22,7 +22,7 @@ use trellis_store::Store;
 
 use super::agent::Detail;
 use super::snapshot::{node_of_pod, running_users};
-use super::{Refusal, Volume, VolumeError, VolumeOps, claim_of};
+use super::{Refusal, Volume, VolumeError, VolumeOps, claim_name, claim_of};
 
 /// For a driver that has not reported an error.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(120);
@@ -120,6 +120,23 @@ impl VolumeOps {
         pods.retain(|pod| !pod.deleting());
         let has_pod_here = pods.iter().any(|pod| node_of_pod(&pod.object) == Some(node));
         csi::is_single_node(&volume.object) && !pods.is_empty() && !has_pod_here
+    }
+
+    pub(super) fn advice_for_full_disk(&self, disk: &Volume) -> &'static str {
+        let class = reader::get::<StorageClass>(self.ops().store(), "", storage::volume_class(&disk.object));
+        if class.is_some_and(|class| class.object.allow_volume_expansion == Some(true)) {
+            "expand the claim"
+        } else {
+            "its StorageClass does not allow expansion, so delete files from it"
+        }
+    }
+
+    /// Says why a write has filled a disk. Other errors, and those of local volumes, stay as they are.
+    pub(super) fn explain_full_disk(&self, volume: &Volume, error: VolumeError) -> VolumeError {
+        if !is_disk(volume) || !error.is_disk_full() {
+            return error;
+        }
+        Refusal::DiskFilled { claim: claim_name(volume), advice: self.advice_for_full_disk(volume) }.into()
     }
 
     /// The nodes besides `node` that may have the disk mounted.

@@ -74,10 +74,15 @@ pub enum Refusal {
     NoDriver(String),
     #[error(
         "the disk of claim {claim} has too little space to stage the backup beside its current data: {needed_mib} MiB \
-         are needed, and {free_mib} MiB are free; expand the claim, or cancel the restore and delete the claim to get \
-         a new disk"
+         are needed, and {free_mib} MiB are free; {advice}, or cancel the restore and delete the claim to get a \
+         new disk"
     )]
-    DiskTooFull { claim: String, needed_mib: u64, free_mib: u64 },
+    DiskTooFull { claim: String, needed_mib: u64, free_mib: u64, advice: &'static str },
+    #[error(
+        "no space is left on the disk of claim {claim}, which must hold both its current and its new data until the \
+         transfer ends; {advice}, or use a larger claim"
+    )]
+    DiskFilled { claim: String, advice: &'static str },
     #[error("timed out mounting volume {0}")]
     NotMounted(String),
     #[error("claim {claim} is also mounted on node {node}; stop its Pods there first")]

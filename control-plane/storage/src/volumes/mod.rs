@@ -11,6 +11,7 @@ mod cleanup;
 pub mod cloner;
 mod disks;
 mod error;
+mod liveness;
 pub mod mover;
 mod passes;
 mod placement;
@@ -184,7 +185,8 @@ impl VolumeOps {
         if let Some(other) = self.other_users(volume, node).pop() {
             return Err(Refusal::MountedElsewhere { claim: claim_name(volume), node: other }.into());
         }
-        let summary = self.write(node, volume, None, header, rest).await?;
+        let written = self.write(node, volume, None, header, rest).await;
+        let summary = written.map_err(|error| self.explain_full_disk(volume, error))?;
         self.transact(|transaction| {
             let current = self.transferable(volume.name())?;
             transaction.update(&current, |object| abandon::assign(object, node, abandon::Contents::Imported))?;

@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep};
 use trellis_apiserver::ops::{ApiError, Ops};
 use trellis_base::reader;
 use trellis_controllers::reconcile::Item;
+use trellis_controllers::storage::has_delete_policy;
 use trellis_model::Resource;
 use trellis_model::backup::{NAMESPACE, RESTORE_PENDING, RESTORE_PLACEHOLDER, RESTORED_FROM};
 use trellis_model::capabilities::{Capabilities, Capability};
@@ -180,9 +181,41 @@ impl Order<'_> {
     }
 }
 
+/// Whether `new` gets the policy `Delete` once it replaces `old`. `class` is that of `new`, if it exists.
+pub(crate) fn gets_delete_policy(old: &PersistentVolume, new: &PersistentVolume, class: Option<&StorageClass>) -> bool {
+    if storage::volume_class(new) == storage::volume_class(old) {
+        return has_delete_policy(old);
+    }
+    class.is_some_and(|class| class.reclaim_policy.as_deref().is_none_or(|policy| policy == "Delete"))
+}
+
 /// Releases a volume whose claim goes on with another one. With that claim's UID, it would be offered to others.
 pub(crate) fn retire(volume: &mut PersistentVolume, unused_uid: String) {
     let spec = volume.spec.get_or_insert_default();
     spec.persistent_volume_reclaim_policy = Some("Retain".to_owned());
     spec.claim_ref.get_or_insert_default().uid = Some(unused_uid);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn volume(class: &str, policy: &str) -> PersistentVolume {
+        let mut volume = PersistentVolume::default();
+        let spec = volume.spec.get_or_insert_default();
+        spec.storage_class_name = Some(class.to_owned());
+        spec.persistent_volume_reclaim_policy = Some(policy.to_owned());
+        volume
+    }
+
+    #[test]
+    fn a_new_volume_keeps_the_old_policy_only_in_the_same_class() {
+        for (old_policy, class_policy) in [("Retain", "Delete"), ("Delete", "Retain")] {
+            let old = volume("a", old_policy);
+            let class = StorageClass { reclaim_policy: Some(class_policy.to_owned()), ..StorageClass::default() };
+            assert_eq!(gets_delete_policy(&old, &volume("a", "Retain"), Some(&class)), old_policy == "Delete");
+            assert_eq!(gets_delete_policy(&old, &volume("b", "Retain"), Some(&class)), class_policy == "Delete");
+            assert!(!gets_delete_policy(&old, &volume("b", "Retain"), None));
+        }
+    }
 }

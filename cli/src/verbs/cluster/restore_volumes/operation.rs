@@ -71,7 +71,7 @@ impl Operation<'_> {
                 )));
             }
             let errors = self.send_archives(&status).await?;
-            let is_failing = !errors.is_empty() || status.volumes.iter().any(|volume| volume.delay() == Delay::Failing);
+            let is_failing = !errors.is_empty() || status.volumes.iter().any(fails_in_cluster);
             failing_since = is_failing.then(|| failing_since.unwrap_or_else(Instant::now));
             let has_timed_out = match failing_since {
                 Some(since) => since.elapsed() >= node_timeout,
@@ -82,7 +82,8 @@ impl Operation<'_> {
             }
             sleep(if errors.is_empty() { poll_period } else { RETRY_PAUSE }).await;
             poll_period = (poll_period * 3 / 2).min(POLL_PERIOD);
-            let next = self.poll(&status.id, node_timeout.max(CONTROL_PLANE_TIMEOUT)).await?;
+            let mut next = self.poll(&status.id, node_timeout.max(CONTROL_PLANE_TIMEOUT)).await?;
+            add_errors(&mut next, &errors);
             previous = std::mem::replace(&mut status, next);
         }
     }
@@ -130,7 +131,7 @@ impl Operation<'_> {
                 None => Err(CliError::local("the backup has no data for it")),
             };
             match sent {
-                Ok(()) => eprintln!("Staged {}: {}.", escaped(&name_of(volume)), size(volume.bytes)),
+                Ok(()) => eprintln!("Staged {}: {}.", escaped(&name_without_node(volume)), size(volume.bytes)),
                 Err(error) if is_refusal(&error) => return Err(error),
                 Err(error) if self.verification == Verification::WhileStaging && is_bad_archive(&error) => {
                     return Err(verification::cancel(self.session, &status.id, &error).await);
@@ -146,7 +147,7 @@ impl Operation<'_> {
     }
 
     async fn send(&self, id: &str, archive: usize, volume: &RestoreVolume) -> Result<(), CliError> {
-        let progress = Progress::new(&name_of(volume), volume.bytes);
+        let progress = Progress::new(&name_without_node(volume), volume.bytes);
         let first = StageRestoreRequest { id: id.to_owned(), volume: volume.name.clone(), ..Default::default() };
         let chunk = |data: Vec<u8>| StageRestoreRequest { data: data.into(), ..Default::default() };
         let mut client = RestoresClient::new(self.session.conn()?.for_bulk().chan());
@@ -162,6 +163,21 @@ fn is_bad_archive(error: &CliError) -> bool {
     match error {
         CliError::Server(status) => status.code() == Code::InvalidArgument,
         other => matches!(other, CliError::Local(_)),
+    }
+}
+
+/// The failure of a volume that awaits its data is that of an earlier attempt to send it.
+fn fails_in_cluster(volume: &RestoreVolume) -> bool {
+    volume.delay() == Delay::Failing && volume.state() != State::AwaitingData
+}
+
+/// The control plane cannot record the failure of an attempt that did not reach it.
+fn add_errors(status: &mut RestoreStatus, errors: &BTreeMap<String, String>) {
+    for volume in status.volumes.iter_mut().filter(|volume| volume.state() == State::AwaitingData) {
+        if let Some(error) = errors.get(&volume.name) {
+            volume.set_delay(Delay::Failing);
+            volume.message.clone_from(error);
+        }
     }
 }
 
@@ -186,6 +202,11 @@ fn is_out_of_reach(status: &RestoreStatus, goal: Goal) -> bool {
 
 fn name_of(volume: &RestoreVolume) -> String {
     label(&BackupVolume { name: volume.name.clone(), claim: volume.claim.clone(), node: volume.node.clone() })
+}
+
+/// A CSI volume may have left the node that the last status named.
+fn name_without_node(volume: &RestoreVolume) -> String {
+    label(&BackupVolume { name: volume.name.clone(), claim: volume.claim.clone(), node: String::new() })
 }
 
 fn report(previous: &RestoreStatus, status: &RestoreStatus) {
@@ -244,6 +265,15 @@ mod tests {
         let volume =
             |state: &State| RestoreVolume { name: format!("{state:?}"), state: (*state).into(), ..Default::default() };
         RestoreStatus { phase: phase.into(), volumes: states.iter().map(volume).collect(), ..Default::default() }
+    }
+
+    #[test]
+    fn a_failure_to_stage_is_shown_but_does_not_count_against_the_next_attempt() {
+        let mut status = status(Phase::Staging, &[State::AwaitingData]);
+        add_errors(&mut status, &BTreeMap::from([("AwaitingData".to_owned(), "refused".to_owned())]));
+        let volume = &status.volumes[0];
+        assert_eq!((volume.delay(), volume.message.as_str()), (Delay::Failing, "refused"));
+        assert!(!fails_in_cluster(volume));
     }
 
     #[test]

@@ -20,7 +20,7 @@ use super::retention::restore_policy;
 use super::selection::{is_pod, owners};
 use super::writes::Write;
 use crate::volumes::Refusal;
-use crate::volumes::provision::retire;
+use crate::volumes::provision::{gets_delete_policy, retire};
 
 pub(super) const RETAIN: &str = "Retain";
 pub(super) const DELETE: &str = "Delete";
@@ -99,7 +99,8 @@ impl Planner<'_> {
         };
         // A copy's Pending claim can bind its placeholder before the Namespace is paused.
         let is_new = storage::volume_phase(&volume) != "Bound" || (saved.copy_of.is_some() && is_placeholder(&volume));
-        if awaits_restore(&volume) && is_new && has_delete_policy(old) {
+        let new_class = current.storage_class(storage::volume_class(&volume));
+        if awaits_restore(&volume) && is_new && gets_delete_policy(old, &volume, new_class.as_ref()) {
             // It is a placeholder.
             set_policy(&mut volume, DELETE);
         }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
+use k8s_openapi::api::storage::v1::StorageClass;
 use trellis_apiserver::admission::stored_in;
 use trellis_apiserver::crd::CustomResourceDefinition;
 use trellis_apiserver::ops::encode::{decode, key_of, kind_of};
@@ -93,6 +94,11 @@ impl Contents {
 
     pub(crate) fn cluster_uid(&self, kind: Resource, name: &str) -> Option<&String> {
         self.cluster.get(&key_of(kind, "", name)).map(|stored| &stored.object.index.uid)
+    }
+
+    pub(crate) fn storage_class(&self, name: &str) -> Option<StorageClass> {
+        let stored = self.cluster.get(&key_of(Resource::StorageClass, "", name))?;
+        StorageClass::from_json(&stored.object.json).ok()
     }
 
     pub fn definition(&self, kind: Resource) -> Option<&CustomResourceDefinition> {

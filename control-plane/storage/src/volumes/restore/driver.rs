@@ -242,7 +242,8 @@ impl Round<'_> {
             if disk.usage.available_bytes < entry.bytes && !backup::is_placeholder(&volume.object) {
                 let needed_mib = entry.bytes.div_ceil(1 << 20);
                 let free_mib = disk.usage.available_bytes >> 20;
-                return Err(Refusal::DiskTooFull { claim: claim_name(volume), needed_mib, free_mib }.into());
+                let advice = ops.advice_for_full_disk(volume);
+                return Err(Refusal::DiskTooFull { claim: claim_name(volume), needed_mib, free_mib, advice }.into());
             }
             return Ok(entry.entering(State::AwaitingData));
         }

@@ -26,19 +26,14 @@ pub(super) fn staged(id: &str, volume: &Volume, fence: u64) -> Result<StagedVolu
 }
 
 impl VolumeOps {
-    /// A Node's readiness is Unknown only once gossip has lost it too, so that its Pods reach no others.
-    pub(super) fn may_be_running(&self, name: &str) -> bool {
-        let conditions = self.node(name).and_then(|node| node.status?.conditions).unwrap_or_default();
-        conditions.iter().any(|condition| condition.type_ == "Ready" && condition.status != "Unknown")
-    }
-
     pub(super) async fn call_node<T, F: Future<Output = Result<Response<T>, Status>>>(
         &self,
         node: &str,
         method: impl FnOnce(NodeRestoresClient<AgentChannel>) -> F,
     ) -> Result<T, AgentError> {
         let client = NodeRestoresClient::new(self.agents.of_node(node).await?);
-        match tokio::time::timeout(stretched(CALL_TIMEOUT), method(client)).await {
+        let call = tokio::time::timeout(stretched(CALL_TIMEOUT), method(client));
+        match self.unless_lost(node, call).await? {
             Ok(reply) => reply.map(Response::into_inner).map_err(|status| describe(node, status)),
             Err(_) => Err(timed_out(node)),
         }
@@ -53,7 +48,8 @@ impl VolumeOps {
         let first = StageVolumeRequest { target: Some(target), data: Bytes::new() };
         let messages = stream::iter([first]).chain(archive.map(|data| StageVolumeRequest { target: None, data }));
         let (channel, _guard) = breakable(self.agents.of_node_for_bulk(node).await?);
-        let reply = NodeRestoresClient::new(channel).stage(messages).await;
+        let mut client = NodeRestoresClient::new(channel);
+        let reply = self.unless_lost(node, client.stage(messages)).await?;
         reply.map(Response::into_inner).map_err(|status| describe(node, status))
     }
 

@@ -8,13 +8,14 @@ use trellis_apiserver::admission::random_uid;
 use trellis_apiserver::ops::ApiError;
 use trellis_base::agents::AgentError;
 use trellis_base::reader;
-use trellis_controllers::storage::{Claim, bound_claim, has_delete_policy, mark_bound, reference};
+use trellis_controllers::storage::{Claim, bound_claim, mark_bound, reference};
 use trellis_model::backup::{RESTORE_PENDING, awaits_restore, is_placeholder};
 use trellis_model::storage::{self, csi};
 use trellis_proto::api::{ProvisionVolumeReply, ProvisionVolumeRequest};
 
 use super::{is_irreplaceable, plan};
-use crate::volumes::provision::{Order, retire};
+use crate::volumes::disks::is_disk;
+use crate::volumes::provision::{Order, gets_delete_policy, retire};
 use crate::volumes::snapshot::{full_name, node_of_pod, running_users};
 use crate::volumes::transaction::Transaction;
 use crate::volumes::{Refusal, Volume, VolumeError, VolumeOps, claim_of, refuse_if_busy};
@@ -41,26 +42,18 @@ impl VolumeOps {
         let pods = running_users(store, std::slice::from_ref(&old));
         let node = storage::provisioned_on(&old.object).or_else(|| node_of_pod(&pods.first()?.object));
         let node = node.map(|node| request.node_map.get(node).map_or(node, String::as_str));
-        // A disk that cannot be reached is forgotten, because a provisioner may never finish deleting it.
-        let is_forgotten = match csi::source(&old.object) {
-            Some(_) => has_delete_policy(&old.object) && (request.storage_class.is_empty() || self.is_idle(&old)),
-            None => false,
-        };
+        let seems_gone = request.storage_class.is_empty();
+        let is_unmounted = is_disk(&old) && (seems_gone || self.is_idle(&old));
         let order = Order { claim: &claim.object, old: &old.object, class, archive_bytes: request.bytes, node };
-        let volume = order.provision(self.ops(), |transaction, new| self.rebind(transaction, &old, new, is_forgotten));
-        let note = match csi::source(&old.object) {
-            Some(source) if is_forgotten => format!(
-                "PersistentVolume {} was removed; if CSI driver {} still has the disk {}, delete it there",
-                old.name(),
-                source.driver,
-                source.volume_handle
-            ),
-            _ => format!("PersistentVolume {} is retained; delete it when you no longer need it", old.name()),
-        };
+        let volume = order.provision(self.ops(), |transaction, new| self.rebind(transaction, &old, new, is_unmounted));
+        let fate =
+            if seems_gone { "cannot be mounted, and is retained in case its disk still exists" } else { "is retained" };
+        let note = format!("PersistentVolume {} {fate}; delete it when you no longer need it", old.name());
         Ok(ProvisionVolumeReply { volume: volume.await?, note })
     }
 
     /// The objects are the backup's, so only an attempt to mount a disk tells whether it still exists.
+    /// A fault of its driver looks the same, so nothing may be deleted because of the answer.
     async fn is_gone(&self, volume: &Volume) -> Result<bool, VolumeError> {
         let Some(source) = csi::source(&volume.object) else { return Ok(false) };
         let class = reader::get::<StorageClass>(self.ops().store(), "", storage::volume_class(&volume.object));
@@ -85,13 +78,13 @@ impl VolumeOps {
         claim.map(Arc::new).ok_or_else(|| Refusal::Unbound(volume.name().to_owned()))
     }
 
-    /// Moves the claim of `old` to `new`.
+    /// Moves the claim of `old` to `new`, and retains `old`.
     fn rebind(
         &self,
         transaction: &mut Transaction<'_>,
         old: &Volume,
         new: &mut PersistentVolume,
-        is_forgotten: bool,
+        is_unmounted: bool,
     ) -> Result<(), VolumeError> {
         let old = self.transferable(old.name())?;
         refuse_if_busy(&old)?;
@@ -99,9 +92,11 @@ impl VolumeOps {
             return Err(ApiError::Precondition("the restore was cancelled".to_owned()).into());
         }
         let claim = self.bound_claim_of(&old)?;
+        let class = reader::get::<StorageClass>(self.ops().store(), "", storage::volume_class(new));
+        let deletes = gets_delete_policy(&old.object, new, class.as_ref().map(|class| &class.object));
         let spec = new.spec.get_or_insert_default();
         spec.claim_ref = Some(reference(&claim));
-        if has_delete_policy(&old.object) {
+        if deletes {
             spec.persistent_volume_reclaim_policy = Some("Delete".to_owned());
         }
         mark_bound(new);
@@ -113,17 +108,13 @@ impl VolumeOps {
         for pod in running_users(self.ops().store(), std::slice::from_ref(&old)) {
             if !is_irreplaceable(&pod, &old) {
                 transaction.remove(&pod);
-            } else if !is_forgotten {
+            } else if !is_unmounted {
                 return Err(Refusal::KeepsOldVolume(full_name(&pod)).into());
             } else if let Some(node) = storage::provisioned_on(new)
                 && node_of_pod(&pod.object) != Some(node)
             {
                 transaction.rebind(&pod, node)?;
             }
-        }
-        if is_forgotten {
-            transaction.delete(&old);
-            return Ok(());
         }
         Ok(transaction.update(&old, |object| {
             plan::unmark(object, RESTORE_PENDING);

@@ -10,7 +10,7 @@ use trellis_model::backup::{RESTORE_PENDING, awaits_restore, restore_of};
 use trellis_model::names::check_dns1123_subdomain;
 use trellis_proto::api::{BeginRestoreRequest, CancelRestoreRequest, ListStagedReply, RestoreStatus, VolumeSummary};
 
-use super::record::{Decision, Entry, Record, State};
+use super::record::{Decision, Delay, Entry, Record, State};
 use super::{VOLUMES_PER_TRANSACTION, plan};
 use crate::volumes::admission::{Action, Operation, annotate};
 use crate::volumes::disks::is_disk;
@@ -86,17 +86,39 @@ impl VolumeOps {
         if record.requested_by != caller.user_name() {
             self.admit_restore(caller, &volume, &entry.node).await?;
         }
-        let opened = self.open(volume, Some(&entry.node)).await?;
-        let node = if is_disk(&opened.volume) { node_of(&opened.volume) } else { &entry.node };
-        let summary = self.stage_on(node, super::nodes::staged(id, &opened.volume, fence)?, archive).await?;
-        self.edit_restore(|record| {
+        let mut attempt = entry.clone();
+        let outcome = self.stage_entry(id, volume, fence, &mut attempt, archive).await;
+        let next = match &outcome {
+            Ok(_) => attempt.entering(State::Staged),
+            Err(error) => attempt.delayed(Delay::Failing, error.to_string()),
+        };
+        let store_outcome = |record: &mut Record| -> Result<(), VolumeError> {
             if awaiting(record)?.node == entry.node {
-                record.volumes.insert(name.to_owned(), entry.entering(State::Staged));
+                record.volumes.insert(name.to_owned(), next.clone());
             }
             Ok(())
-        })
-        .await?;
-        Ok(summary)
+        };
+        let stored = self.edit_restore(store_outcome).await;
+        let summary = outcome?;
+        stored.map(|_| summary)
+    }
+
+    /// Sets the node of `entry` to the one that a disk is on now, also if staging then fails.
+    async fn stage_entry(
+        &self,
+        id: &str,
+        volume: Volume,
+        fence: u64,
+        entry: &mut Entry,
+        archive: impl Stream<Item = Bytes> + Send + 'static,
+    ) -> Result<VolumeSummary, VolumeError> {
+        let opened = self.open(volume, Some(&entry.node)).await?;
+        if is_disk(&opened.volume) {
+            node_of(&opened.volume).clone_into(&mut entry.node);
+        }
+        let target = super::nodes::staged(id, &opened.volume, fence)?;
+        let staged = self.stage_on(&entry.node, target, archive).await;
+        staged.map_err(|error| self.explain_full_disk(&opened.volume, error.into()))
     }
 
     pub async fn restore_status(&self) -> Result<RestoreStatus, VolumeError> {

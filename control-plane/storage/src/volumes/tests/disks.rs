@@ -82,3 +82,25 @@ async fn a_dry_run_adds_up_existing_and_deleted_volumes() {
     );
     assert_eq!(reply.unchecked, ["node n9 does not exist"]);
 }
+
+#[tokio::test]
+async fn a_call_ends_when_its_node_is_lost() {
+    let bed = Bed::start().await;
+    let lost: Item<Node> =
+        item(json!({"metadata": {"name": "n2"}, "status": {"conditions": [{"type": "Ready", "status": "Unknown"}]}}));
+    bed.put(lost.object);
+    let error = bed.volumes.unless_lost("n2", std::future::pending::<()>()).await.unwrap_err();
+    assert!(error.is_unreachable() && error.to_string().contains("lost contact"), "{error}");
+    assert_eq!(bed.volumes.unless_lost("n2", std::future::ready(1)).await.unwrap(), 1);
+}
+
+#[tokio::test]
+async fn a_full_disk_is_explained_without_advising_an_expansion_that_would_be_refused() {
+    let bed = Bed::start().await;
+    let disk: Volume = item(
+        json!({"metadata": {"name": "pv"}, "spec": {"storageClassName": "fixed", "csi": {"driver": "d", "volumeHandle": "h"}}}),
+    );
+    let full = trellis_base::agents::AgentError::Replied(tonic::Status::internal("No space left on device"));
+    let why = bed.volumes.explain_full_disk(&disk, full.into()).to_string();
+    assert!(why.contains("both its current and its new data") && !why.contains("expand the claim"), "{why}");
+}
