@@ -29,6 +29,7 @@ pub(super) struct Transfer {
 }
 
 struct Replies<T> {
+    ops: VolumeOps,
     node: String,
     stream: Streaming<T>,
     _connection: Box<dyn Send>,
@@ -36,7 +37,8 @@ struct Replies<T> {
 
 impl<T> Replies<T> {
     async fn next(&mut self) -> Result<T, VolumeError> {
-        self.stream.message().await.map_err(|status| describe(&self.node, status))?.ok_or(VolumeError::Truncated)
+        let received = self.ops.unless_lost(&self.node, self.stream.message()).await?;
+        received.map_err(|status| describe(&self.node, status))?.ok_or(VolumeError::Truncated)
     }
 }
 
@@ -84,17 +86,20 @@ impl VolumeOps {
         let (requests, queued) = mpsc::channel(1);
         let _ = requests.send(SendPassRequest { volume: object.clone(), last: false }).await;
         let (channel, guard) = breakable(self.agents.of_node_for_bulk(source).await?);
-        let reply = NodeMovesClient::new(channel).send_passes(ReceiverStream::new(queued)).await;
+        let mut sender = NodeMovesClient::new(channel);
+        let reply = self.unless_lost(source, sender.send_passes(ReceiverStream::new(queued))).await?;
         let stream = reply.map_err(|status| describe(source, status))?.into_inner();
-        let chunks = Replies { node: source.to_owned(), stream, _connection: Box::new(guard) };
+        let chunks = Replies { ops: self.clone(), node: source.to_owned(), stream, _connection: Box::new(guard) };
 
         let (parts, queued) = mpsc::channel(2);
         let header = WriteVolumeRequest { volume: object, replace: true, fence: volume.revision, ..Default::default() };
         let _ = parts.send(header).await;
         let (channel, guard) = breakable(self.agents.of_node_for_bulk(target).await?);
-        let reply = NodeMovesClient::new(channel).receive_passes(with_proof(ReceiverStream::new(queued), live)).await;
+        let mut receiver = NodeMovesClient::new(channel);
+        let request = with_proof(ReceiverStream::new(queued), live);
+        let reply = self.unless_lost(target, receiver.receive_passes(request)).await?;
         let stream = reply.map_err(|status| describe(target, status))?.into_inner();
-        let summaries = Replies { node: target.to_owned(), stream, _connection: Box::new(guard) };
+        let summaries = Replies { ops: self.clone(), node: target.to_owned(), stream, _connection: Box::new(guard) };
         Ok(Transfer { volume: volume.name().to_owned(), requests, chunks, parts, summaries })
     }
 }
