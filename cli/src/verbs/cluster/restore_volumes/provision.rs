@@ -46,6 +46,7 @@ pub(super) async fn replace_volumes(
     if !requests.is_empty() {
         verification::of_others(archives, &targets).await?;
         verification::of_targets(archives, &targets).await?;
+        eprintln!("Checking which disks exist. This waits for the nodes that have them; see `trellis get nodes`.");
     }
     let outcomes: Vec<_> = stream::iter(requests).buffered(CONCURRENT_CALLS).collect().await;
     Ok(outcomes.into_iter().collect::<Result<Vec<bool>, _>>()?.contains(&true))
