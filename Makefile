@@ -210,7 +210,7 @@ test-vm-chaos: ## Run the README's block for VMs on three emulated ones, with th
 
 test-vm-rollback: ## Upgrade three emulated VMs and roll them back with install.sh (OLD=the previous release's tarball)
 	@test -f "$(OLD)" || { echo "set OLD to the tarball of the previous release" >&2; exit 2; }
-	@scripts/need test-vm-rollback
+	@scripts/need vm
 	@test -n "$$TRELLIS_DIST" || $(MAKE) --no-print-directory dist-static ARCH= PROFILE=release
 	@redis=$$(scripts/database-image redis) && \
 		$(if $(ROOT),$(ROOT) --preserve-env=TRELLIS_DIST --preserve-env=TRELLIS_CONTROL_PLANES) packaging/vm/rollback "$(OLD)" "$$redis"
