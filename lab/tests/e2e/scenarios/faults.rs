@@ -64,16 +64,18 @@ pub fn most_are_lost(cluster: &mut Cluster) -> Outcome {
         if ready == ["n1", "n2"] { Ok(()) } else { Err(format!("Ready: {ready:?}")) }
     })
     .unwrap_or_else(|e| panic!("{e}"));
+    // The losses are detected one by one, and failover pauses only with the third. Until then, Pods may be replaced.
+    let lost = before.iter().filter(|pod| !["n1", "n2"].contains(&pod.node.as_str())).count();
+    assert_eq!(lost, 3, "each node has a Pod");
     // Long enough that it would have been: an ordinary eviction takes less than three seconds.
     let evicted = wait::until_true("an eviction", std::time::Duration::from_secs(6), || {
         let pods = cluster.api.list("Pod", "default", "app=web").unwrap_or_default();
-        pods.len() != 5 || pods.iter().any(|p| !p["metadata"]["deletionTimestamp"].is_null())
+        pods.len() >= before.len() + lost || pods.iter().any(|p| !p["metadata"]["deletionTimestamp"].is_null())
     });
     assert!(evicted.is_err(), "{}", cluster.describe("default", "app=web"));
     cluster.lab.heal().unwrap();
     cluster.wait_all_nodes_ready();
-    let after = cluster.wait_ready("default", "app=web", 5);
-    assert_eq!(uids(&after), uids(&before), "nobody was replaced");
+    assert_eq!(uids(&cluster.wait_settled("app=web", 5)), uids(&before), "the originals are kept");
     Outcome::Passed
 }
 
