@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use trellis_backup::format::Volume;
 use trellis_proto::api::namespace_restore_change::Action;
 use trellis_proto::api::namespace_restore_claim::Data;
-use trellis_proto::api::{NamespaceRestoreClaim, NamespaceRestorePlan};
+use trellis_proto::api::{BackupVolume, NamespaceRestoreClaim, NamespaceRestorePlan};
 
 use crate::error::CliError;
 use crate::output::escaped;
@@ -98,9 +98,11 @@ impl Report<'_> {
     pub(crate) fn describe(&self) -> String {
         let namespace = self.namespace;
         let volume = |claim: &NamespaceRestoreClaim| {
-            let volume = if claim.volume.is_empty() { "a new volume" } else { &claim.volume };
-            let place = if claim.node.is_empty() { String::new() } else { format!(" on node {}", claim.node) };
-            format!("{namespace}/{} ({volume}{place})", claim.name)
+            let (name, node) = (format!("{namespace}/{}", claim.name), claim.node.clone());
+            if claim.volume.is_empty() {
+                return left_out::label(&BackupVolume { claim: name, name: "a new volume".into(), node });
+            }
+            left_out::replaced_label(&BackupVolume { claim: name, name: claim.volume.clone(), node })
         };
         let sections = [
             ("Create", self.objects(Action::Create)),
@@ -178,6 +180,21 @@ mod tests {
             let plan = NamespaceRestorePlan { claims: vec![claim(Data::Restored), claim(other)], ..Default::default() };
             let report = Report { namespace: "shop", copy_of: None, plan: &plan, volumes: &[], objects_only: false };
             assert_eq!(report.mixed_ages().is_some(), is_mixed, "{other:?}");
+        }
+    }
+
+    #[test]
+    fn the_plan_says_which_data_is_replaced_for_good() {
+        for (volume, node, expected) in [
+            ("pv", "n1", "  shop/db (pv on node n1)\n"),
+            ("pv", "", "  shop/db (pv): a CSI volume, which has no trash\n"),
+            ("", "", "  shop/db (a new volume)\n"),
+        ] {
+            let (data, name, volume, node) = (Data::Restored.into(), "db".into(), volume.into(), node.into());
+            let claims = vec![NamespaceRestoreClaim { data, name, volume, node, ..Default::default() }];
+            let plan = NamespaceRestorePlan { claims, ..Default::default() };
+            let report = Report { namespace: "shop", copy_of: None, plan: &plan, volumes: &[], objects_only: false };
+            assert!(report.describe().ends_with(expected), "{}", report.describe());
         }
     }
 
