@@ -1,5 +1,7 @@
 //! Feature levels in a cluster whose members advertise different ones.
 
+use std::time::Duration;
+
 use trellis_proto::version::OLDEST_SERVED_LEVEL;
 use trellis_store::raft::{Hold, Member, MemberError, Tuning};
 use trellis_store::{Command, FEATURE_LEVEL, FIRST_FEATURE_LEVEL, Op};
@@ -22,6 +24,17 @@ async fn of_the_previous_release() -> Cluster {
     cluster.node(leader).propose(Command::new(1, vec![Op::SetFeatureLevel(OLDEST_SERVED_LEVEL)])).await.unwrap();
     until_level(&cluster, &[1, 2, 3], OLDEST_SERVED_LEVEL).await;
     cluster
+}
+
+/// A leader refuses the transfer until it has heard from a member that has just restarted.
+async fn make_first_member_lead(cluster: &Cluster) {
+    cluster.leader(&[1, 2, 3]).await;
+    let transfer = async {
+        while cluster.node(1).transfer_leader(1).await.is_err() {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    within("the transfer", SOON * 2, transfer).await;
 }
 
 async fn until_level(cluster: &Cluster, ids: &[u64], level: u32) {
@@ -64,8 +77,7 @@ async fn the_level_rises_once_the_last_member_supports_it() {
     let mut cluster = of_the_previous_release().await;
     start_at(&mut cluster, 1, FEATURE_LEVEL).await;
     start_at(&mut cluster, 2, FEATURE_LEVEL).await;
-    cluster.leader(&[1, 2, 3]).await;
-    within("the transfer", SOON, cluster.node(1).transfer_leader(1)).await.unwrap();
+    make_first_member_lead(&cluster).await;
     assert_eq!(level_after_two_rounds(&cluster, &[1, 2, 3], 3).await, OLDEST_SERVED_LEVEL);
     let seen = [1, 2, 3].map(|id| cluster.node(1).member_feature_level(id));
     assert_eq!(seen, [Some(FEATURE_LEVEL), Some(FEATURE_LEVEL), Some(OLDEST_SERVED_LEVEL)]);
@@ -84,8 +96,7 @@ async fn an_old_cluster_is_raised_once_no_old_member_answers() {
     cluster.node(leader).propose(Command::new(1, vec![Hold::set(FIRST_FEATURE_LEVEL)])).await.unwrap();
     start_at(&mut cluster, 1, FEATURE_LEVEL).await;
     start_at(&mut cluster, 2, FEATURE_LEVEL).await;
-    cluster.leader(&[1, 2, 3]).await;
-    within("the transfer", SOON, cluster.node(1).transfer_leader(1)).await.unwrap();
+    make_first_member_lead(&cluster).await;
     assert_eq!(level_after_two_rounds(&cluster, &[1, 2, 3], 3).await, FIRST_FEATURE_LEVEL);
 
     cluster.stop(3).await;

@@ -9,6 +9,7 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{RngExt as _, SeedableRng as _};
 use trellis_store::raft::{Consensus, Tuning};
+use trellis_store::{Command, FEATURE_LEVEL, Op};
 
 use super::calm;
 use crate::simdisk::SimDisk;
@@ -253,6 +254,10 @@ async fn a_follower_that_gets_no_entries_is_named_and_not_relied_on() {
 async fn writes_do_not_make_followers_ask_for_versions() {
     const WRITES: u64 = 200;
     let cluster = Cluster::new(3, calm()).await;
+    // Until then, every member polls the others.
+    cluster.node(1).propose(Command::new(1, vec![Op::SetFeatureLevel(FEATURE_LEVEL)])).await.unwrap();
+    let is_raised = || (cluster.node(2).store().feature_level() == FEATURE_LEVEL).then_some(());
+    eventually("the feature level is raised", LIMIT, is_raised).await;
     let begun = Instant::now();
     let before = cluster.asked(3, "Version");
     let writes = async {
