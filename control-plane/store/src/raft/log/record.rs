@@ -146,8 +146,7 @@ pub(super) fn decode(bytes: &[u8], segment: u64) -> io::Result<Found> {
     if length == 0 {
         // The rest of the file tells whether this is the preallocated end or a hole in front
         // of something written.
-        let end = bytes.iter().all(|b| *b == 0);
-        return Ok(if end { Found::End } else { Found::Broken });
+        return Ok(if is_zero(bytes) { Found::End } else { Found::Broken });
     }
     if length > MAX_RECORD || rest.len() < length as usize {
         return Ok(Found::Broken);
@@ -158,6 +157,12 @@ pub(super) fn decode(bytes: &[u8], segment: u64) -> io::Result<Found> {
     }
     let record = body(payload[0], &payload[1..])?;
     Ok(Found::Record(record, PREFIX + length as usize))
+}
+
+/// A loop over the bytes of a preallocated segment would slow each start of a debug build.
+fn is_zero(bytes: &[u8]) -> bool {
+    const ZEROS: [u8; 4096] = [0; 4096];
+    bytes.chunks(ZEROS.len()).all(|chunk| chunk == &ZEROS[..chunk.len()])
 }
 
 fn body(kind: u8, bytes: &[u8]) -> io::Result<Record> {
