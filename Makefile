@@ -94,10 +94,10 @@ install-manifest: ## Regenerate the package behind `cargo install trellis`, afte
 ##@ Slow test suites
 .PHONY: test-long test-underlay test-upgrade test-operations test-verdicts test-explore test-shop test-wordpress test-parity test-parity-commands test-node-parity test-chaos-context test-conformance test-clients test-restic test-vagrant test-vm test-vm-smoke test-vm-hosts test-vm-chaos test-vm-rollback test-arm64 test-image chaos fuzz
 
-test-long: ## Run the long end-to-end scenarios, which make test leaves out
+test-long: ## Run the slow tests and scenarios, which make test leaves out
 	@scripts/need build
 	@scripts/need test-long
-	@scripts/test e2e --long
+	@scripts/test long
 
 test-underlay: ## Run the Service, DNS, policy and tunnel scenarios across two subnets, then with /32 addresses
 	@scripts/need build

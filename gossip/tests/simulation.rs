@@ -417,7 +417,7 @@ fn more_members_than_may_be_are_turned_away_and_told_of_once() {
 }
 
 #[test]
-fn a_hundred_nodes() {
+fn long_test_a_hundred_nodes() {
     let mut network = Network::new(100, 21);
     let formed = network.run_until(ms(60_000), Network::all_alive).expect("forms");
     assert!(formed <= ms(20_000), "{formed:?}");

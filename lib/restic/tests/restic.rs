@@ -331,7 +331,7 @@ fn a_damaged_index_fails_the_backup_although_it_is_cached() {
 }
 
 #[test]
-fn an_object_store_is_read_back_only_now_and_then() {
+fn long_test_an_object_store_is_read_back_only_now_and_then() {
     with_each_restic(|bed| {
         // Only the location says what kind of repository it is.
         let mut repository = bed.open("s3:host/bucket");
@@ -423,7 +423,7 @@ fn a_silent_server_fails_the_call() {
 }
 
 #[test]
-fn a_server_that_needs_a_login_and_refuses_deletions_is_explained() {
+fn long_test_a_server_that_needs_a_login_and_refuses_deletions_is_explained() {
     with_each_restic(|bed| {
         let Some(server) = AppendOnlyServer::start(bed.dir.path(), &["--user=me", "--pass=secret"]) else {
             return eprintln!("SKIPPED: {NO_RCLONE}");

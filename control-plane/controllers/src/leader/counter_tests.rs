@@ -50,7 +50,7 @@ fn cluster(nodes: usize, replicas: i32) -> Sim {
 }
 
 #[test]
-fn a_status_change_costs_the_same_reads_with_100_and_1000_replicas() {
+fn long_test_a_status_change_costs_the_same_reads_with_100_and_1000_replicas() {
     let reads = |nodes, replicas| {
         let mut sim = cluster(nodes, replicas);
         let waiting = sim.agent_work();
@@ -115,7 +115,7 @@ fn assert_statuses(sim: &Sim) {
 }
 
 #[test]
-fn statuses_agree_with_the_stored_pods_after_random_changes() {
+fn long_test_statuses_agree_with_the_stored_pods_after_random_changes() {
     for seed in 0..4 {
         println!("seed {seed}");
         let (mut sim, mut rng) = (cluster(3, 5), StdRng::seed_from_u64(seed));

@@ -881,7 +881,7 @@ fn big_pods_are_bound_in_as_many_transactions_as_it_takes() {
 }
 
 #[test]
-fn a_replica_set_makes_and_deletes_big_pods_in_pieces() {
+fn long_test_a_replica_set_makes_and_deletes_big_pods_in_pieces() {
     let mut sim = cluster(1);
     let mut d = deployment("web", 7, "1m");
     load(d.spec.template.spec.as_mut().unwrap(), BALLAST);
@@ -1102,7 +1102,7 @@ proptest! {
 
 /// Prints numbers; asserts none of them.
 #[test]
-fn throughput_of_a_hundred_nodes_and_a_thousand_pods() {
+fn long_test_throughput_of_a_hundred_nodes_and_a_thousand_pods() {
     let mut sim = cluster(100);
     sim.settle();
     sim.create(deployment("web", 1_000, "10m"));

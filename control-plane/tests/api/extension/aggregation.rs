@@ -224,7 +224,7 @@ async fn a_namespace_is_emptied_past_a_refusing_server_and_not_held_by_unserved_
 }
 
 #[tokio::test]
-async fn an_autoscaler_follows_an_external_metric() {
+async fn long_test_an_autoscaler_follows_an_external_metric() {
     let (_bed, rest, _) = start().await;
     let server = Server::start(Some(&front_proxy_ca(&rest).await)).await;
     expose(&rest, "hook").await;

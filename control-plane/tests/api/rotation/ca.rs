@@ -65,7 +65,7 @@ async fn after_a_ca_rotation_only_new_keys_and_certificates_work() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn restoring_an_earlier_backup_keeps_the_current_keys() {
+async fn long_test_restoring_an_earlier_backup_keeps_the_current_keys() {
     let (mut bed, dir) = (Bed::start().await, tempfile::tempdir().unwrap());
     let worker = join_worker(&bed, &join_token(&bed.admin(), false).await, "w1", dir.path()).await.unwrap();
     let daemons = worker.each_ref().map(|credentials| Daemon::start(&bed, credentials));

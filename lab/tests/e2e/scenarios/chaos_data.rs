@@ -12,7 +12,7 @@ use crate::{
 };
 
 pub const SCENARIOS: &[Scenario] = &[
-    Scenario::new("chaos_data_redis_survives_a_power_cut_only_with_fsync", fsync),
+    Scenario::new("chaos_data_redis_survives_a_power_cut_only_with_fsync", fsync).long().faults(),
     Scenario::new("chaos_data_redis_examples_start_from_a_log_that_ends_in_zeros", zeros_in_log).long(),
     Scenario::new("chaos_data_sentinel_loses_writes", sentinel).long(),
     Scenario::new("chaos_data_etcd_keeps_writes", etcd).long(),

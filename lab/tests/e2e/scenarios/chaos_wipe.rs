@@ -13,7 +13,7 @@ use crate::{
 
 pub const SCENARIOS: &[Scenario] = &[
     Scenario::new("kill_nodes_wipe_refuses_to_erase_the_users_data", refusals),
-    Scenario::new("kill_nodes_wipe_keeps_what_others_add_during_the_test", added_later),
+    Scenario::new("kill_nodes_wipe_keeps_what_others_add_during_the_test", added_later).long().faults(),
     Scenario::new("kill_nodes_wipe_finds_a_single_copy_and_passes_a_network_disk", single_copy).long(),
 ];
 

@@ -17,7 +17,7 @@ use crate::harness::{Outcome, Scenario};
 use crate::images::{self, Builder};
 
 pub const SCENARIOS: &[Scenario] = &[
-    Scenario::new("a_csi_volume_follows_its_fenced_pod_and_is_mounted_again_after_a_reboot", failover),
+    Scenario::new("a_csi_volume_follows_its_fenced_pod_and_is_mounted_again_after_a_reboot", failover).long().faults(),
     Scenario::new("an_undeclared_drivers_volume_moves_after_a_shutdown_but_not_for_fence_after", undeclared_driver)
         .long()
         .faults(),

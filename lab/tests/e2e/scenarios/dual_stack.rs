@@ -23,15 +23,15 @@ use crate::{
 
 pub const SCENARIOS: &[Scenario] = &[
     Scenario::new("dual_stack_services_answer_over_routes_and_vxlan", services).dual_stack(),
-    Scenario::new("dual_stack_flows_and_can_reach_explain_a_policy", flows).dual_stack(),
+    Scenario::new("dual_stack_flows_and_can_reach_explain_a_policy", flows).long().dual_stack(),
     Scenario::new("dual_stack_policy_admits_whom_it_names", policy::ingress).long().dual_stack(),
     Scenario::new("dual_stack_policy_holds_from_the_first_packet", policy::from_the_first_packet).dual_stack(),
     Scenario::new("dual_stack_policy_admits_the_first_syn", policy::first_syn_is_admitted).dual_stack(),
-    Scenario::new("dual_stack_can_reach_agrees_with_packets", reachability::random_policies).dual_stack(),
+    Scenario::new("dual_stack_can_reach_agrees_with_packets", reachability::random_policies).long().dual_stack(),
     Scenario::new("dual_stack_port_faults_reach_ipv6_clients", chaos_network::services_and_dns).long().dual_stack(),
     Scenario::new("dual_stack_call_faults_reach_ipv6_callers", chaos_network::between_services).long().dual_stack(),
     Scenario::new("dual_stack_faults_apply_and_a_dead_node_is_dropped", faults).dual_stack(),
-    Scenario::new("dual_stack_pods_outlast_a_routers_change_of_prefix", router::prefix_change).no_faults(),
+    Scenario::new("dual_stack_pods_outlast_a_routers_change_of_prefix", router::prefix_change).long().no_faults(),
 ];
 
 const HOST_PORT: u16 = 8006;

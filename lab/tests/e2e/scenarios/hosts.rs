@@ -14,7 +14,7 @@ use crate::{
 pub const SCENARIOS: &[Scenario] = &[
     Scenario::new("hosts_with_the_documented_ufw_rules_work_and_node_check_names_a_missing_one", ufw).long().faults(),
     Scenario::new("hosts_nss_modules_stay_out_of_static_programs", nss),
-    Scenario::new("hosts_that_cannot_run_pods_fail_the_check_with_a_remedy", unfit),
+    Scenario::new("hosts_that_cannot_run_pods_fail_the_check_with_a_remedy", unfit).long().faults(),
 ];
 
 fn shell(cluster: &Cluster, node: &str, script: &str) -> Ran {

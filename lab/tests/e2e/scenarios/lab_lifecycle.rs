@@ -19,7 +19,7 @@ use crate::{
 pub const SCENARIOS: &[Scenario] = &[
     Scenario::new("lifecycle_members_and_workers_are_added_and_removed", add_and_remove).long().no_faults(),
     Scenario::new("lifecycle_a_new_lab_survives_its_first_node_at_once", killed_at_once).no_faults(),
-    Scenario::new("lifecycle_a_node_has_its_limits_and_stays_reset", limits_and_reset).no_faults(),
+    Scenario::new("lifecycle_a_node_has_its_limits_and_stays_reset", limits_and_reset).long().no_faults(),
     Scenario::new("lifecycle_a_stopped_lab_starts_again_with_its_database", stop_and_start).long(),
     Scenario::new("lifecycle_faults_and_published_ports_follow_changes_of_nodes", faults_and_ports).long(),
 ];

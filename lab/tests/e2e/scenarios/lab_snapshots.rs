@@ -23,7 +23,7 @@ use crate::{
 pub const SCENARIOS: &[Scenario] = &[
     Scenario::new("snapshot_of_a_stopped_lab_without_disks_is_restored", without_disks).long().no_faults(),
     Scenario::new("snapshot_restores_objects_volumes_images_and_nodes", everything).long().no_faults(),
-    Scenario::new("snapshot_commands_survive_sigkill_and_refuse_damage", interrupted).no_faults(),
+    Scenario::new("snapshot_commands_survive_sigkill_and_refuse_damage", interrupted).long().no_faults(),
     Scenario::new("snapshot_of_a_busy_database_has_every_committed_row", busy_database).long(),
     Scenario::new("snapshot_starts_every_chaos_seed_from_the_same_state", chaos_seeds).long(),
 ];

@@ -15,7 +15,7 @@ use crate::{
 };
 
 pub const SCENARIOS: &[Scenario] = &[
-    Scenario::new("mesh_sidecars_carry_traffic_and_are_explained", traffic).no_faults(),
+    Scenario::new("mesh_sidecars_carry_traffic_and_are_explained", traffic).long().no_faults(),
     Scenario::new("mesh_clients_meet_a_port_fault", port_fault).long(),
 ];
 

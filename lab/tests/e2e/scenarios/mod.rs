@@ -243,15 +243,19 @@ const GENERAL: &[Scenario] = &[
     Scenario::new("a_silent_agent_is_not_ready_and_a_dead_node_unknown", nodes::not_ready_then_unknown),
     Scenario::new("deleted_routes_and_links_come_back", nodes::drift),
     Scenario::new("pods_and_network_work_without_a_control_plane", daemons::no_control_plane).long().faults(),
-    Scenario::new("a_node_reboots_without_a_control_plane_and_its_pods_run", reboot::without_control_plane),
+    Scenario::new("a_node_reboots_without_a_control_plane_and_its_pods_run", reboot::without_control_plane)
+        .long()
+        .faults(),
     Scenario::new("a_vxlan_tunnel_carries_pods_and_admits_only_nodes", tunnels::vxlan).long().faults(),
     Scenario::new("a_wireguard_tunnel_never_falls_back_to_plain_text", tunnels::wireguard),
-    Scenario::new("can_reach_agrees_with_packets_under_each_random_policy", reachability::random_policies).no_faults(),
+    Scenario::new("can_reach_agrees_with_packets_under_each_random_policy", reachability::random_policies)
+        .long()
+        .no_faults(),
     Scenario::new("can_reach_explains_a_service_and_blocked_dns", reachability::services).no_faults(),
     Scenario::new("why_names_the_cause_of_planted_faults", why::planted_faults).long().faults(),
     Scenario::new("why_finds_mistakes_between_objects", why::mistakes).long(),
     Scenario::new("check_and_the_dry_run_name_what_a_manifest_lacks", check::with_and_without_a_cluster),
-    Scenario::new("shells_complete_kinds_and_names", completion::shells).no_faults(),
+    Scenario::new("shells_complete_kinds_and_names", completion::shells).long().no_faults(),
     Scenario::new("a_kopf_operator_admits_pods_across_a_leader_kill", webhooks::kopf_operator).long(),
     Scenario::new("a_partitioned_node_is_replaced_and_returns_without_doubles", faults::partitioned),
     Scenario::new("a_paused_node_keeps_its_pods_and_their_data", node_loss::pause_keeps_pods).long().faults(),
@@ -259,7 +263,7 @@ const GENERAL: &[Scenario] = &[
     Scenario::new("a_new_pod_waits_for_a_removed_one_with_its_claim", node_loss::reapplied_deployment_waits),
     Scenario::new("a_fenced_pod_stops_before_it_is_replaced", node_loss::fence_after),
     Scenario::new("cluster_settings_are_validated_and_applied", node_loss::settings),
-    Scenario::new("prometheus_scrapes_every_daemon_and_sees_a_lost_quorum", monitoring::scraped),
+    Scenario::new("prometheus_scrapes_every_daemon_and_sees_a_lost_quorum", monitoring::scraped).long().faults(),
     Scenario::new("when_most_nodes_are_lost_nothing_is_evicted", faults::most_are_lost),
     Scenario::new("chaos_passes_three_replicas", chaos::three_replicas).long().quiet(),
     Scenario::new("chaos_fails_a_pinned_pod_and_names_the_cause", chaos::pinned),
@@ -299,5 +303,5 @@ const GENERAL: &[Scenario] = &[
     Scenario::new("recovery_from_a_damaged_log_waits_for_quorum", recovery::damaged_log),
     Scenario::new("recovery_from_a_full_disk_needs_only_space", recovery::full_disk),
     Scenario::new("recovery_from_a_lost_majority_keeps_pods_running", recovery::lost_majority),
-    Scenario::new("recovery_from_a_backup_brings_back_every_object", recovery::backup_and_restore),
+    Scenario::new("recovery_from_a_backup_brings_back_every_object", recovery::backup_and_restore).long().faults(),
 ];

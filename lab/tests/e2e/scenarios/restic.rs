@@ -30,7 +30,7 @@ use crate::{
 };
 
 pub const SCENARIOS: &[Scenario] = &[
-    Scenario::new("restic_restores_a_chosen_backup_and_nothing_from_a_damaged_one", restores).no_faults(),
+    Scenario::new("restic_restores_a_chosen_backup_and_nothing_from_a_damaged_one", restores).long().no_faults(),
     Scenario::new("restic_backups_survive_a_silent_server_and_an_interruption", recovery::recovers).long(),
     Scenario::new("restic_keeps_postgres_on_a_path", |_| database(restic::system(), Place::Path)).long(),
     Scenario::new("restic_keeps_postgres_in_s3", |_| database(restic::system(), Place::S3)).long(),

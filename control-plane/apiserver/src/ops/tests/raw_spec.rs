@@ -162,7 +162,7 @@ fn status_rules() -> Value {
 }
 
 #[tokio::test]
-async fn writes_store_the_same_bytes() {
+async fn long_test_writes_store_the_same_bytes() {
     Bed::at_latest_level().await.compare_lives(0..60).await;
 }
 

@@ -17,7 +17,7 @@ use trellis_model::{Resource, Subresource};
 
 use super::tests::{claim, cluster, pod, saved, spec};
 use crate::reconcile::{ObjectKey, Written};
-use crate::simulation::{Sim, object};
+use crate::simulation::{Sim, object, rounds};
 
 const NODES: [&str; 2] = ["n0", "n1"];
 const CLAIMS: [&str; 4] = ["a", "b", "c", "d"];
@@ -263,7 +263,7 @@ fn is_due_in_old_release(volume: &PersistentVolume) -> bool {
 /// `TRELLIS_VOLUME_SEEDS` asks for a longer search.
 #[test]
 fn random_edits_never_delete_a_directory_that_a_claim_can_reach() {
-    let seeds = std::env::var("TRELLIS_VOLUME_SEEDS").map_or(8, |count| count.parse().unwrap());
+    let seeds = std::env::var("TRELLIS_VOLUME_SEEDS").map_or(rounds(4, 8), |count| count.parse().unwrap());
     let mut counts = Counts::default();
     for seed in 0..10 * seeds {
         // A stale write is rare, and the run must include one.

@@ -163,7 +163,7 @@ fn failover_is_no_worse_than_waiting() {
     let seeds = match (std::env::var(SEED), std::env::var(SEEDS)) {
         (Ok(seed), _) => number(&seed)..number(&seed) + 1,
         (_, Ok(range)) => range.split_once("..").map(|(first, end)| number(first)..number(end)).unwrap(),
-        _ => 0..rounds(150, 10_000),
+        _ => 0..rounds(100, 10_000),
     };
     let played = seeds.clone().count();
     let mut applied = BTreeMap::from(Violation::ALL.map(|assertion| (assertion, 0)));

@@ -10,7 +10,7 @@ use super::checker::{Checker, View};
 use super::member::{Export, Member};
 
 #[test]
-fn released_backups_expire_once_their_volume_is_backed_up_again() {
+fn long_test_released_backups_expire_once_their_volume_is_backed_up_again() {
     if restic::directories().is_empty() {
         eprintln!("SKIPPED: {}", restic::NOT_INSTALLED);
     }

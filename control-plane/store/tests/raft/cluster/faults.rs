@@ -194,7 +194,7 @@ fn delete(name: &str) -> Command {
 
 /// No file can grow, as if another process took every freed byte, and no snapshot wins space back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn deletes_work_on_a_full_disk_across_restarts_and_the_reserve_is_rebuilt() {
+async fn long_test_deletes_work_on_a_full_disk_across_restarts_and_the_reserve_is_rebuilt() {
     const OBJECTS: usize = 200;
     let (mut cluster, mut disk) =
         (Cluster::prepare(1, Tuning { segment_bytes: 128 << 10, ..calm() }).await, SimDisk::new(3));
