@@ -5,6 +5,7 @@ use std::io::{self, IsTerminal as _, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use futures::FutureExt as _;
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -44,10 +45,16 @@ pub(super) async fn export(session: &Session, claim: &str, path: &Path, existing
         return Err(CliError::Usage("refusing to write an archive to a terminal".into()));
     }
     let volume = bound_volume(session, claim).await?;
+    // Only a file leaves something to remove. A blocked write to a pipe would never notice SIGTERM.
+    let stop = if is_standard_stream(path) || path.metadata().is_ok_and(|found| !found.is_file()) {
+        tokio::signal::ctrl_c().map(drop).left_future()
+    } else {
+        crate::platform::stop_requested().map_err(CliError::local)?.right_future()
+    };
     let mut destination = Destination::open(path, existing).map_err(about(path))?;
     let summary = tokio::select! {
         summary = download(session, claim, volume, &mut destination) => summary?,
-        _ = tokio::signal::ctrl_c() => return Err(CliError::local("interrupted")),
+        () = stop => return Err(CliError::local("interrupted")),
     };
     destination.finish().map_err(about(path))?;
     if is_standard_stream(path) {

@@ -135,6 +135,20 @@ fn superseded_on(cluster: &Cluster, claim: &str) -> Vec<String> {
     superseded.map(|item| item["node"].as_str().unwrap().to_owned()).collect()
 }
 
+fn terminated_export_leaves_no_file(cluster: &Cluster, claim: &str) {
+    let directory = tempfile::tempdir().unwrap();
+    let count_files = || std::fs::read_dir(directory.path()).unwrap().count();
+    let file = directory.path().join("terminated.tar");
+    cluster.lab.signal_daemon(A, AGENT, Signal::SIGSTOP as i32).unwrap();
+    let mut export = cluster.trellis_command(&["volume", "export", claim, file.to_str().unwrap()]).spawn().unwrap();
+    let begun = wait::until_true("the temporary file", LIMIT, || count_files() == 1);
+    nix::sys::signal::kill(nix::unistd::Pid::from_raw(export.id().try_into().unwrap()), Signal::SIGTERM).unwrap();
+    let status = export.wait().unwrap();
+    cluster.lab.signal_daemon(A, AGENT, Signal::SIGCONT as i32).unwrap();
+    begun.unwrap();
+    assert_eq!((status.code(), count_files()), (Some(1), 0));
+}
+
 fn export_import_move(cluster: &mut Cluster) -> Outcome {
     let app = App::start(cluster, "pair", &["data", "wal"], None);
     let claim = app.claim();
@@ -143,6 +157,7 @@ fn export_import_move(cluster: &mut Cluster) -> Outcome {
     let original = listing();
     let file = cluster.folder().join("pair.tar");
     let path = file.to_str().unwrap();
+    terminated_export_leaves_no_file(cluster, &claim);
     let exported = cluster.trellis(&["volume", "export", &claim, path]);
     assert!(exported.code == 0 && exported.stderr.contains("Pod default/pair-0 was frozen for"), "{exported:?}");
 
