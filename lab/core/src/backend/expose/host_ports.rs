@@ -124,7 +124,10 @@ fn plan(existing: &[HostPort], last_node_port: u16, namespace: &str, service: &s
     };
     match existing.iter().find(|other| other.is_of(namespace, service) && other.port == port) {
         Some(same) if same.host_port == host_port => return Ok(same.clone()),
-        Some(other) => return Err(refuse(format!("its port is in use ({other}); release it with `expose --stop`"))),
+        Some(other) => {
+            let stop = format!("expose --stop host/{service} {} --namespace {namespace}", other.host_port);
+            return Err(refuse(format!("its port is in use ({other}); release it with `{stop}`")));
+        }
         None => {}
     }
     let mut in_turn = NODE_PORTS.filter(|port| *port > last_node_port).chain(NODE_PORTS);
@@ -288,7 +291,7 @@ mod tests {
             ("db", ":80", "as a number"),
             ("db", "80:0", "as a number"),
             ("db", "80:http", "as a number"),
-            ("db", "80:1", "its port is in use"),
+            ("db", "80:1", "release it with `expose --stop host/db "),
             ("db", "80", "at most 32 host ports"),
         ] {
             let error = request(&all, service, ports).unwrap_err().to_string();

@@ -162,7 +162,9 @@ pub fn start_on(
             return Ok(other);
         }
         if other.local_port == ports.local {
-            let how = format!("choose another port, or release this one with `{} expose --stop`", lab.command());
+            let stop =
+                format!("expose --stop service/{} {} --namespace {}", other.service, ports.local, other.namespace);
+            let how = format!("choose another port, or release this one with `{} {stop}`", lab.command());
             return Err(Error::lacking(format!("port {} is in use: {other}", ports.local), how));
         }
     }

@@ -129,12 +129,16 @@ impl Vagrant {
     }
 
     fn keep_context(&self, text: &str) -> Result<()> {
-        let path = self.layout.root.join("fetched.json");
+        let path = self.layout.root.join(format!("fetched-{}.json", std::process::id()));
         trellis_proto::node_config::write_private(&path, text.as_bytes())
             .map_err(Error::io(path.display().to_string()))?;
         let mut context = crate::client::contexts::read(&path)?;
         context.endpoints = self.topology.control_planes().map(|n| self.api_endpoint(&n.name)).collect();
         let _ = fs::remove_file(&path);
+        // Writing needs the lab's lock, which another command may hold for long.
+        if crate::client::contexts::read(&self.layout.contexts()).is_ok_and(|kept| kept == context) {
+            return Ok(());
+        }
         crate::client::contexts::add(&self.layout.contexts(), &self.context(), context)
     }
 
