@@ -37,7 +37,6 @@ struct Pieces {
     filling_bytes: u64,
     unsynced_bytes: u64,
     syncs_in_background: bool,
-    evicts_written_pages: bool,
     last_sync_was_fast: bool,
     running_sync: Option<JoinHandle<io::Result<bool>>>,
     batches: Option<Batches>,
@@ -113,13 +112,11 @@ impl Drop for Pieces {
 
 impl Writeback {
     /// For a stream, which would stand still during each sync. A fast disk gets one more piece while a sync runs.
-    /// A large file leaves the page cache as it reaches the disk, so it reuses a few pages and displaces nobody else's.
     ///
     /// Call [`Self::wait_for_sync`] before the final sync: Linux reports a write error to each open file only once.
     pub fn with_background_syncs() -> Self {
         let mut pieces = Pieces::default();
         pieces.syncs_in_background = true;
-        pieces.evicts_written_pages = true;
         Self(Mutex::new(pieces))
     }
 
@@ -128,13 +125,6 @@ impl Writeback {
         let mut writeback = Self::with_background_syncs();
         writeback.0.get_mut().unwrap_or_else(PoisonError::into_inner).batches = Some(Batches::default());
         writeback
-    }
-
-    /// For files that will be read again while somebody waits.
-    #[must_use]
-    pub fn keep_cached(mut self) -> Self {
-        self.0.get_mut().unwrap_or_else(PoisonError::into_inner).evicts_written_pages = false;
-        self
     }
 
     /// Returns the result of the syncs in the background, if there are any.
@@ -160,10 +150,6 @@ impl Writeback {
             pieces.wait_for_sync()?;
         }
         pieces.in_flight.drain(..).try_for_each(|file| sync_range(&file, libc::SYNC_FILE_RANGE_WAIT_BEFORE))?;
-        if pieces.evicts_written_pages {
-            // Dirty pages stay. It is only advice, so a failure costs nothing but memory.
-            let _ = rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed);
-        }
         std::mem::swap(&mut pieces.in_flight, &mut pieces.filling);
         pieces.in_flight.iter().try_for_each(|file| sync_range(file, libc::SYNC_FILE_RANGE_WRITE))?;
         pieces.unsynced_bytes += std::mem::take(&mut pieces.filling_bytes);
@@ -219,34 +205,6 @@ mod tests {
                 assert!(pieces.filling.len() < PIECE_WRITES && pieces.in_flight.len() <= PIECE_WRITES);
             }
         }
-    }
-
-    fn cached_bytes(file: &File) -> u64 {
-        let length = file.metadata().unwrap().len() as usize;
-        // SAFETY: the call takes a number.
-        let page_bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) } as usize;
-        let mut pages = vec![0_u8; length.div_ceil(page_bytes)];
-        // SAFETY: nothing reads the mapping, and `pages` has a byte for each of its pages.
-        unsafe {
-            let mapping =
-                libc::mmap(std::ptr::null_mut(), length, libc::PROT_READ, libc::MAP_SHARED, file.as_raw_fd(), 0);
-            assert_eq!(libc::mincore(mapping, length, pages.as_mut_ptr()), 0);
-            libc::munmap(mapping, length);
-        }
-        (pages.iter().filter(|state| *state & 1 == 1).count() * page_bytes) as u64
-    }
-
-    #[test]
-    fn a_large_file_leaves_the_page_cache_unless_it_is_kept() {
-        const BYTES: u64 = 16 * PIECE_BYTES;
-        let cached_after = |writeback: Writeback| {
-            // The temporary directory may be in memory.
-            let file = tempfile::tempfile_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
-            writeback.copy(io::repeat(1).take(BYTES), &file).unwrap();
-            cached_bytes(&file)
-        };
-        assert!(cached_after(Writeback::for_tree()) <= BYTES / 4);
-        assert!(cached_after(Writeback::for_tree().keep_cached()) > BYTES / 2);
     }
 
     #[test]

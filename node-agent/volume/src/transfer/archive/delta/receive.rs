@@ -46,8 +46,7 @@ pub(crate) fn receive(
 /// Returns the digests of the files' contents.
 fn fill_pool(input: &mut dyn Read, pool: &Pool, synced: &dyn Fn()) -> Result<HashMap<Inode, u64>, ArchiveError> {
     let (mut files, mut buffer) = (HashMap::new(), vec![0; BUFFER_BYTES]);
-    // The last pass reads the changed files again, and the Pods are stopped for it.
-    let writeback = Writeback::for_tree().keep_cached();
+    let writeback = Writeback::for_tree();
     let mut highest_id = None;
     let mut frame = Frame::read(input)?;
     loop {
