@@ -10,7 +10,7 @@ pub const ADMINS: &str = "trellis:admins";
 /// Subject organisation of control-plane members.
 pub const MEMBERS: &str = "trellis:members";
 /// Subject organisation of node agents.
-pub(crate) const AGENTS: &str = "trellis:agents";
+pub const AGENTS: &str = "trellis:agents";
 /// Subject organisation of network daemons.
 pub(crate) const NETDS: &str = "trellis:netds";
 

@@ -26,7 +26,7 @@ const MAX_LAYERS_AT_ONCE: usize = 8;
 /// For a receiver to take one chunk.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Serves this node's images. Each method checks its caller.
+/// Serves this node's images. The agent admits members and agents, and each method allows one of the two.
 #[derive(Clone, Debug)]
 pub struct Service {
     sharing: Arc<Sharing>,

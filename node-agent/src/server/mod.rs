@@ -1,6 +1,7 @@
 //! Port 10250: logs, exec, port-forward, images and volumes, for members of the control plane only. They
-//! have authorised the person who asks; this side makes sure that it is a member who asks. The same port has the
+//! have authorised the person who asks; [`access`] makes sure that it is a member who asks. The same port has the
 //! [`kubelet`]'s read-only paths, which also take a token, and serves images to other nodes.
+mod access;
 mod attach;
 mod detached;
 mod exec;
@@ -16,12 +17,12 @@ mod service;
 mod support;
 
 use crate::monitoring::Monitor;
+use access::Services;
 use kubelet::Kubelet;
 use service::{Service, container};
 use std::{net::SocketAddr, pin::Pin, sync::Arc, time::Duration};
 use tokio_stream::{Stream, StreamExt as _, wrappers::ReceiverStream};
-use tonic::{Request, Response, Status, Streaming, body::Body, service::Routes, transport::server::Connected as _};
-use tower::ServiceExt as _;
+use tonic::{Request, Response, Status, Streaming, body::Body, transport::server::Connected as _};
 use trellis_proto::{
     api::{
         ExecInput, ExecOutput, ImportReply, ImportRequest, ListImagesReply, ListImagesRequest, LogChunk, LogsRequest,
@@ -43,12 +44,11 @@ use trellis_proto::{
         support_server::SupportServer,
     },
     evidence::inspections_server::InspectionsServer,
-    identity::Identity,
     monitoring::Address,
     node_config::NodeConfig,
     patience::stretched,
     ports,
-    server::{Incoming, Listen, listen, peer},
+    server::{Incoming, Listen, listen},
     tls::{ClientAuth, Credentials, server_config},
 };
 
@@ -85,30 +85,30 @@ pub(crate) async fn start(monitor: Monitor, config: &NodeConfig, metrics_address
         let service = Service { ctx: ctx.clone(), detached: Default::default() };
         let usage = metrics::Service::new(ctx.clone());
         let transfers = crate::transfer::Service::new(crate::context::transfers::context(&ctx));
-        let routes = Routes::new(PodsServer::with_interceptor(service.clone(), members_only))
-            .add_service(MetricsServer::with_interceptor(usage.clone(), members_only))
-            .add_service(PathsServer::with_interceptor(service.clone(), members_only))
-            .add_service(NodeFlowsServer::with_interceptor(service.clone(), members_only))
-            .add_service(NodeDualStackFlowsServer::with_interceptor(service.clone(), members_only))
-            .add_service(ProbesServer::with_interceptor(service.clone(), members_only))
-            .add_service(NodeVolumesServer::with_interceptor(transfers.clone(), members_only))
-            .add_service(InspectionsServer::with_interceptor(service.clone(), members_only))
-            .add_service(SupportServer::with_interceptor(support, members_only))
-            .add_service(NodeCapturesServer::with_interceptor(transfers.clone(), members_only))
-            .add_service(NodeMovesServer::with_interceptor(transfers.clone(), members_only))
-            .add_service(NodeTrashServer::with_interceptor(transfers.clone(), members_only))
-            .add_service(NodeRestoresServer::with_interceptor(transfers, members_only))
-            .add_service(NodeImagesServer::new(trellis_image_sharing::Service::new(ctx.sharing.clone())))
-            .add_service(ImagePruningServer::with_interceptor(service.clone(), members_only))
-            .add_service(ImagesServer::with_interceptor(service, members_only))
-            .prepare();
+        let services = Services::default()
+            .with(PodsServer::new(service.clone()))
+            .with(MetricsServer::new(usage.clone()))
+            .with(PathsServer::new(service.clone()))
+            .with(NodeFlowsServer::new(service.clone()))
+            .with(NodeDualStackFlowsServer::new(service.clone()))
+            .with(ProbesServer::new(service.clone()))
+            .with(NodeVolumesServer::new(transfers.clone()))
+            .with(InspectionsServer::new(service.clone()))
+            .with(SupportServer::new(support))
+            .with(NodeCapturesServer::new(transfers.clone()))
+            .with(NodeMovesServer::new(transfers.clone()))
+            .with(NodeTrashServer::new(transfers.clone()))
+            .with(NodeRestoresServer::new(transfers))
+            .with(NodeImagesServer::new(trellis_image_sharing::Service::new(ctx.sharing.clone())))
+            .with(ImagePruningServer::new(service.clone()))
+            .with(ImagesServer::new(service));
         let kubelet = Arc::new(Kubelet::new(monitor, usage));
         let mut said = false;
         loop {
             match listen(&Listen::Tcp(address), tls.clone()).await {
                 Ok(incoming) => {
                     if let Err(error) =
-                        serve(incoming, Arc::clone(&credentials), routes.clone(), Arc::clone(&kubelet)).await
+                        serve(incoming, Arc::clone(&credentials), services.clone(), Arc::clone(&kubelet)).await
                     {
                         tracing::error!(%error, "the server on port 10250 stopped; restarting it");
                     }
@@ -123,11 +123,11 @@ pub(crate) async fn start(monitor: Monitor, config: &NodeConfig, metrics_address
     });
 }
 
-/// Only gRPC clients with a role's certificate get to `routes`. Every other connection has just the kubelet's paths.
+/// Only gRPC clients with a role's certificate get to `services`. Every other connection has just the kubelet's paths.
 async fn serve(
     incoming: Incoming,
     credentials: Arc<Credentials>,
-    routes: Routes,
+    services: Services,
     kubelet: Arc<Kubelet>,
 ) -> Result<(), tonic::transport::Error> {
     let for_others = Arc::clone(&kubelet);
@@ -140,10 +140,10 @@ async fn serve(
         accepted => Some(accepted),
     });
     let service = tower::service_fn(move |request: http::Request<Body>| {
-        let (routes, kubelet) = (routes.clone(), Arc::clone(&kubelet));
+        let (services, kubelet) = (services.clone(), Arc::clone(&kubelet));
         async move {
             if request.method() == http::Method::POST {
-                return routes.oneshot(request).await;
+                return services.call(request).await;
             }
             let (head, _) = request.into_parts();
             Ok(kubelet.respond(&head).await)
@@ -156,19 +156,6 @@ async fn serve(
         .max_frame_size(trellis_proto::BULK_FRAME_BYTES)
         .serve_with_incoming(service, grpc_clients)
         .await
-}
-
-/// The handshake proved a certificate of the cluster; this wants a member's.
-#[allow(clippy::result_large_err)]
-fn members_only(request: Request<()>) -> Result<Request<()>, Status> {
-    match peer(&request).and_then(|p| p.identity.clone()) {
-        Some(Identity::Member(_)) => Ok(request),
-        other => {
-            let who = other.map_or_else(|| "nobody".to_owned(), |i| format!("{} {}", i.organization(), i.name()));
-            tracing::warn!(who, "refused a request on port 10250");
-            Err(Status::permission_denied("only members of the control plane may call a node agent"))
-        }
-    }
 }
 
 #[tonic::async_trait]
