@@ -1,22 +1,21 @@
 //! Reads and writes of one kind.
 
+mod writes;
+
 use std::time::Duration;
 
 use futures::future::ready;
 use futures::stream::{BoxStream, StreamExt, TryStreamExt};
 use serde::de::DeserializeOwned;
-use serde_json::Value;
 use tonic::{Request, Status};
 use trellis_model::{AnyObject, Resource, Typed};
-use trellis_proto::api::{
-    ApplyOutcome, ApplyRequest, Consistency, CreateRequest, DeleteRequest, GetRequest, ListRequest, Object, ObjectKey,
-    ObjectReply, PatchRequest, UpdateRequest, WatchRequest,
-};
-use trellis_proto::client::{Chan, Connection, request_id};
+use trellis_proto::api::{Consistency, GetRequest, ListRequest, Object, ObjectKey, WatchRequest};
+use trellis_proto::client::{Chan, Connection};
 use trellis_proto::patience::stretched;
 
 use crate::Error;
 use crate::watcher::{Change, Detail, Event, Retry, changes, watcher};
+pub use writes::{Deleted, Written};
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -32,8 +31,6 @@ pub struct Api<K> {
     decode: Decode<K>,
     /// The selectors and the consistency.
     query: ListRequest,
-    subresource: String,
-    dry_run: bool,
     timeout: Duration,
 }
 
@@ -45,62 +42,6 @@ pub struct List<K> {
     pub items: Vec<K>,
     /// The revision of which they are a snapshot.
     pub revision: u64,
-}
-
-/// How a whole object is written.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Write {
-    /// Fails if the object exists.
-    Create,
-    /// Creates the object, or merges with it.
-    Apply,
-    /// Fails unless the object exists, in the resource version that it names.
-    Replace,
-}
-
-/// The server's reply to a write.
-#[derive(Debug)]
-pub struct Written<K = Value> {
-    /// The object as the server stored it.
-    pub object: K,
-    /// Whether it was created, changed or left as it was.
-    pub outcome: ApplyOutcome,
-    /// Unknown, deprecated and unsupported fields, which a person should see.
-    pub warnings: Vec<String>,
-}
-
-/// The server's reply to a deletion.
-#[derive(Debug)]
-#[non_exhaustive]
-pub struct Deleted<K = Value> {
-    /// The object's last state.
-    pub object: K,
-    /// False while a grace period or a finalizer keeps the object.
-    pub is_gone: bool,
-}
-
-/// How to delete.
-#[derive(Clone, Debug, Default)]
-pub struct Deletion {
-    /// `None` for the object's own.
-    pub grace_period_seconds: Option<i64>,
-    /// Deletes only the object with this UID, unless it is empty.
-    pub uid: String,
-    /// Keeps the dependents.
-    pub orphan: bool,
-    /// Deletes the dependents first.
-    pub foreground: bool,
-    /// Only checks the request.
-    pub dry_run: bool,
-}
-
-impl Deletion {
-    /// The request for a deletion or an eviction, with a new request ID.
-    pub fn request(&self, key: ObjectKey) -> DeleteRequest {
-        let Self { grace_period_seconds, uid, orphan, foreground, dry_run } = self.clone();
-        let (key, request_id) = (Some(key), request_id());
-        DeleteRequest { key, grace_period_seconds, uid, revision: 0, request_id, dry_run, orphan, foreground }
-    }
 }
 
 /// The key of an object of a built-in kind. A cluster-scoped kind ignores the Namespace.
@@ -119,21 +60,13 @@ impl<K: Typed> Api<K> {
     pub fn all(connection: &Connection) -> Self {
         Self::namespaced(connection, "")
     }
-
-    /// See [`Write::Create`].
-    pub async fn create(&self, object: &K) -> Result<Written<K>, Error> {
-        self.write(Write::Create, object).await
-    }
-
-    /// Writes the whole object. [`Write::Replace`] drops the fields that are newer than `K`; a patch does not.
-    pub async fn write(&self, how: Write, object: &K) -> Result<Written<K>, Error> {
-        let object: AnyObject = object.clone().into();
-        self.write_json(how, object.name(), object.encode()).await
-    }
 }
 
 impl<K: DeserializeOwned> Api<K> {
-    /// Any kind, as [`Value`] or as a type of the caller's. The group of a custom kind may be `GROUP/VERSION`.
+    /// Any kind, as [`serde_json::Value`] or as a type of the caller's. For a custom kind, the key's `group` is its
+    /// `apiVersion`. An empty `namespace` means all, and `name` stays empty.
+    ///
+    /// Unlike [`Api::namespaced`], this does not link the decoders of all built-in kinds into the program.
     pub fn dynamic(connection: &Connection, key: ObjectKey) -> Self {
         Self::new(connection, key, |_, object| Ok(serde_json::from_slice(&object.json)?))
     }
@@ -157,8 +90,7 @@ impl Api<Object> {
 
 impl<K> Api<K> {
     fn new(connection: &Connection, key: ObjectKey, decode: Decode<K>) -> Self {
-        let (connection, query, subresource) = (connection.clone(), ListRequest::default(), String::new());
-        Self { connection, key, decode, query, subresource, dry_run: false, timeout: DEFAULT_TIMEOUT }
+        Self { connection: connection.clone(), key, decode, query: ListRequest::default(), timeout: DEFAULT_TIMEOUT }
     }
 
     /// Narrows lists and watches by a selector such as `app=web,tier in (a,b)`.
@@ -177,16 +109,6 @@ impl<K> Api<K> {
     pub fn consistency(mut self, consistency: Consistency) -> Self {
         self.query.set_consistency(consistency);
         self
-    }
-
-    /// Sends patches and replacements to a subresource such as `status`.
-    pub fn subresource(self, name: &str) -> Self {
-        Self { subresource: name.to_owned(), ..self }
-    }
-
-    /// Has writes and patches checked, but not stored.
-    pub fn dry_run(self, dry_run: bool) -> Self {
-        Self { dry_run, ..self }
     }
 
     /// The limit for each call or page, in place of 10 s.
@@ -233,38 +155,6 @@ impl<K> Api<K> {
             }
             request.continue_token = token;
         }
-    }
-
-    /// Writes a whole object that is JSON already. Concurrent writes share one stream.
-    pub async fn write_json(&self, how: Write, name: &str, json: Vec<u8>) -> Result<Written<K>, Error> {
-        let (key, dry_run) = (Some(self.key(name)), self.dry_run);
-        let request = CreateRequest { key, json: json.into(), request_id: request_id(), dry_run };
-        let send = |chan: Chan| async {
-            let (CreateRequest { key, json, request_id, .. }, subresource) =
-                (request.clone(), self.subresource.clone());
-            match how {
-                Write::Create => chan.create(CreateRequest { key, json, request_id, dry_run }).await,
-                Write::Apply => chan.apply(ApplyRequest { key, json, request_id, dry_run }).await,
-                Write::Replace => chan.update(UpdateRequest { key, json, subresource, request_id, dry_run }).await,
-            }
-        };
-        self.written(self.call(name, send).await?)
-    }
-
-    /// Applies a JSON merge patch.
-    pub async fn patch(&self, name: &str, patch: &Value) -> Result<Written<K>, Error> {
-        let (key, subresource, merge_patch) =
-            (Some(self.key(name)), self.subresource.clone(), patch.to_string().into());
-        let request = PatchRequest { key, merge_patch, subresource, request_id: request_id(), dry_run: self.dry_run };
-        self.written(self.call(name, |chan| chan.patch(request.clone())).await?)
-    }
-
-    /// Deletes an object, without waiting until it is gone.
-    pub async fn remove(&self, name: &str, how: &Deletion) -> Result<Deleted<K>, Error> {
-        let mut request = how.request(self.key(name));
-        request.dry_run |= self.dry_run;
-        let reply = self.call(name, |chan| chan.delete(request.clone())).await?;
-        Ok(Deleted { is_gone: reply.removed, object: self.decode(reply.object)? })
     }
 
     /// Lists the objects, and then follows them. The stream ends after any error except [`Error::Json`].
@@ -329,9 +219,5 @@ impl<K> Api<K> {
 
     fn decode(&self, object: Option<Object>) -> Result<K, Error> {
         (self.decode)(&self.key, object.unwrap_or_default()).map_err(|why| Error::json(&self.key, why))
-    }
-
-    fn written(&self, reply: ObjectReply) -> Result<Written<K>, Error> {
-        Ok(Written { outcome: reply.outcome(), object: self.decode(reply.object)?, warnings: reply.warnings })
     }
 }

@@ -7,10 +7,13 @@
 
 mod api;
 mod error;
+mod params;
 pub mod watcher;
 
-pub use api::{Api, Deleted, Deletion, List, Write, Written, key_of};
+pub use api::{Api, Deleted, List, Written, key_of};
 pub use error::{Error, Failure, describe};
+pub use params::{DeleteParams, FieldValidation, Patch, PatchParams, PostParams, Preconditions, PropagationPolicy};
 pub use trellis_model::{Typed, accessors as object, k8s_openapi};
+pub use trellis_proto::api::{ApplyOutcome, Consistency, ObjectKey};
 pub use trellis_proto::client::{Connection, Contexts};
 pub use watcher::{Change, Detail, Event, Retry};
