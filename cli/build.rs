@@ -8,8 +8,16 @@ use std::{env, fs};
 use proc_macro2::{TokenStream, TokenTree};
 use syn::Lit;
 
-const SOURCES: [&str; 7] =
-    ["../control-plane", "../gossip", "../model", "../netd", "../node-agent", "../proto", "src/verbs/cluster"];
+const SOURCES: [&str; 8] = [
+    "../control-plane",
+    "../gossip",
+    "../lib/client/src/node",
+    "../model",
+    "../netd",
+    "../node-agent",
+    "../proto",
+    "src/verbs/cluster",
+];
 
 fn main() -> Result<(), Box<dyn Error>> {
     let mut phrases = BTreeSet::new();

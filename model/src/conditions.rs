@@ -1,6 +1,7 @@
 //! Conditions of Pods, Nodes and Deployments: one per type, with the time of their last change of
 //! status.
 
+use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::DeploymentCondition;
 use k8s_openapi::api::core::v1::{NodeCondition, PodCondition};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -55,6 +56,11 @@ pub fn find<'a, C: Condition>(list: Option<&'a Vec<C>>, type_: &str) -> Option<&
     list?.iter().find(|c| c.type_() == type_)
 }
 
+/// The time of a condition, a status or an Event, which has whole seconds.
+pub fn time(at: Timestamp) -> Time {
+    Time(Timestamp::from_second(at.as_second()).unwrap_or(at))
+}
+
 /// Whether the condition of that type has status `True`.
 pub fn is_true<C: Condition>(list: Option<&Vec<C>>, type_: &str) -> bool {
     find(list, type_).is_some_and(|c| c.status() == "True")
@@ -96,7 +102,6 @@ pub fn disruption_target(reason: &str, message: &str) -> PodCondition {
 mod tests {
     #![allow(clippy::unwrap_used, missing_docs)]
     use super::*;
-    use k8s_openapi::jiff::Timestamp;
 
     fn at(s: i64) -> Time {
         Time(Timestamp::from_second(s).unwrap())

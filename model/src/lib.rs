@@ -43,6 +43,7 @@ mod newer_fields;
 pub mod node_affinity;
 pub mod node_labels;
 pub mod node_loss;
+pub mod note;
 pub mod patch;
 pub mod pod_resources;
 pub mod pod_security;

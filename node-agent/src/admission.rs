@@ -6,6 +6,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, Pod, PodSpec};
+use trellis_client::node::objects;
 use trellis_model::node_affinity;
 use trellis_model::pod_resources::effective_spec;
 use trellis_model::pod_security::is_safe_sysctl;
@@ -16,7 +17,6 @@ use trellis_proto::api::ListSettingsRequest;
 use trellis_proto::api::cluster_settings_client::ClusterSettingsClient;
 use trellis_proto::client::Connection;
 
-use crate::api;
 use crate::pressure::thresholds::is_critical;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -233,8 +233,8 @@ async fn cluster_allows_unsafe_sysctls(conn: &Connection) -> bool {
 
 async fn pods_on(conn: &Connection, node: &str) -> Vec<Pod> {
     loop {
-        match api::list(conn, &api::key("Pod", "", ""), format!("spec.nodeName={node}")).await {
-            Ok(pods) => return pods,
+        match objects::<Pod>(conn, "").fields(&format!("spec.nodeName={node}")).list().await {
+            Ok(pods) => return pods.items,
             Err(error) => tracing::warn!(%error, "cannot list the node's Pods; will retry"),
         }
         tokio::time::sleep(RETRY_DELAY).await;
@@ -247,7 +247,7 @@ pub(crate) async fn affinity_warning(conn: &Connection, pod: &Pod, node_name: &s
     if spec.node_selector.is_none() && node_affinity::required(spec).is_none() {
         return None;
     }
-    let node: Node = api::get(conn, &api::key("Node", "", node_name)).await.ok()?;
+    let node = objects::<Node>(conn, "").get(node_name).await.ok()?;
     let matches = node_affinity::matches(spec, node_name, &node.metadata.labels.unwrap_or_default());
     let text = "The node does not match the Pod's nodeSelector or node affinity. Kubernetes would reject the Pod.";
     (!matches).then(|| text.to_owned())

@@ -4,7 +4,6 @@ use crate::{
     admission::Admission,
     api::{
         self,
-        events::Recorder,
         kept::Kept,
         node::{Machine, NodeReporter},
         refs::RefCache,
@@ -28,6 +27,7 @@ use std::{
     time::Duration,
 };
 use tokio::sync::{Notify, Semaphore, watch};
+use trellis_client::node::Recorder;
 use trellis_image::{ImageStore, Options, gc::Limits, unpack};
 use trellis_image_sharing::Sharing;
 use trellis_proto::{

@@ -4,7 +4,6 @@ pub(crate) mod transfers;
 use crate::{
     admission::Admission,
     api::{
-        events::Recorder,
         node::{Machine, NodeIpv6},
         refs::RefCache,
         services::ServiceCache,
@@ -27,6 +26,7 @@ use std::{
     time::{Duration, Instant},
 };
 use tokio::sync::{Notify, Semaphore};
+use trellis_client::node::Recorder;
 use trellis_image::ImageStore;
 use trellis_pod_machine::{event::Now, status};
 use trellis_proto::client::Connection;

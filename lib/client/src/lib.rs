@@ -7,6 +7,8 @@
 
 mod api;
 mod error;
+#[doc(hidden)]
+pub mod node;
 mod params;
 pub mod watcher;
 

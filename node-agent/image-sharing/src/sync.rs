@@ -10,8 +10,8 @@ use k8s_openapi::api::core::v1::Node;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tonic::Status;
-use trellis_api_client::watch::{Item, follow};
-use trellis_api_client::{self as api, ApiError};
+use trellis_client::node::{follow, objects, one_object};
+use trellis_client::{Error as ApiError, Event as Item, PostParams};
 use trellis_image::ImageError;
 use trellis_image::gc::{Disk, Limits};
 use trellis_model::images::{self, DECLINED_IMAGES, MAX_PER_NODE, SPARE_IMAGES};
@@ -181,16 +181,16 @@ impl Driver {
         }
 
         let Some(mut node) = self.node.clone() else { return Ok(()) };
-        let key = api::key("Node", "", &sharing.node);
+        let nodes = objects::<Node>(&sharing.conn, "");
         let declined: BTreeSet<String> = self.spares.declined.waiting(now).into_iter().take(MAX_PER_NODE).collect();
         if images::listed(&node, DECLINED_IMAGES) != declined {
             images::set_listed(&mut node, DECLINED_IMAGES, &declined);
-            node = api::update(&sharing.conn, &key, &node, "").await?;
+            node = nodes.replace(&sharing.node, &PostParams::default(), &node).await?.object;
         }
         let inventory = plan::inventory(stored, &users.keys().chain(&assigned).filter_map(id_of).collect());
         if images::of_node(&node) != inventory {
             node.status.get_or_insert_default().images = Some(inventory);
-            node = api::update(&sharing.conn, &key, &node, "status").await?;
+            node = nodes.replace_status(&sharing.node, &PostParams::default(), &node).await?.object;
         }
         self.node = Some(node);
         Ok(())
@@ -215,8 +215,7 @@ impl Driver {
     fn follow_node(&mut self) {
         let nodes = self.nodes.get_or_insert_with(|| {
             let (items, nodes) = mpsc::channel(2);
-            let key = api::key("Node", "", &self.sharing.node);
-            tokio::spawn(follow(self.sharing.conn.clone(), key, String::new(), items));
+            tokio::spawn(follow(one_object::<Node>(&self.sharing.conn, "", &self.sharing.node), items));
             nodes
         });
         while let Ok(item) = nodes.try_recv() {

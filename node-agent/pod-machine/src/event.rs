@@ -368,4 +368,4 @@ pub enum Effect {
     Finished,
 }
 
-pub use trellis_api_client::Note;
+pub use trellis_model::note::Note;

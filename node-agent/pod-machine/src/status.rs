@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{
     ContainerState, ContainerStateRunning, ContainerStateTerminated, ContainerStateWaiting, ContainerStatus, HostIP,
     Pod, PodCondition, PodIP, PodStatus, VolumeMountStatus,
 };
-pub use trellis_api_client::time;
+pub use trellis_model::conditions::time;
 use trellis_model::resources::qos_class;
 
 /// The scheme of container ids in status.

@@ -13,7 +13,6 @@
 //! A tmpfs, which the kubelet uses, would be empty after a reboot. The cached copy is used if the
 //! control plane does not answer within two seconds, so it may be outdated, but never if the control
 //! plane denies access.
-use super::{describe, key};
 use crate::runtime::spec::env::RefKind;
 use crate::state::persist::entry_names;
 use serde::{Serialize, de::DeserializeOwned};
@@ -218,7 +217,7 @@ fn unpin(pinned: &mut HashMap<Id, BTreeSet<String>>, uid: &str) -> Vec<Id> {
 }
 
 fn context(id: &Id) -> String {
-    describe(&key(id.0.word(), &id.1, &id.2))
+    format!("{} {}/{}", id.0.word(), id.1, id.2)
 }
 
 fn private(folder: &Path) -> io::Result<()> {

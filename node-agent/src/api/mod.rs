@@ -1,6 +1,6 @@
 //! All that the agent says to the control plane, over one connection that fails over by itself:
-//! [`watch`], [`refs`] and [`services`] read,
-//! [`status`], [`node`], [`lease`], [`events`] and [`renew`] write.
+//! [`refs`] and [`services`] read,
+//! [`status`], [`node`], [`lease`] and [`renew`] write.
 pub mod kept;
 pub mod keys;
 pub mod lease;
@@ -15,9 +15,8 @@ pub mod tokens;
 
 use k8s_openapi::api::core::v1::Pod;
 use std::{collections::BTreeSet, path::Path};
-pub(crate) use trellis_api_client::list;
-pub use trellis_api_client::{ApiError, create, describe, events, get, key, update, watch};
-use trellis_client::{Api, Deletion, object::Named};
+pub use trellis_client::Error as ApiError;
+use trellis_client::{Api, DeleteParams, ObjectKey, Preconditions, object::Named};
 use trellis_proto::{
     client::Connection,
     node_config::NodeConfig,
@@ -33,8 +32,11 @@ pub(crate) fn connect(config_dir: &Path) -> anyhow::Result<(Connection, String)>
 
 /// Takes a Pod out of the API for good; one that is gone, or whose name another bears, is done.
 pub(crate) async fn delete_pod(conn: &Connection, pod: &Pod) -> Result<(), ApiError> {
-    let how = Deletion { grace_period_seconds: Some(0), uid: pod.uid().to_owned(), ..Deletion::default() };
-    match Api::raw(conn, key("Pod", pod.namespace(), "")).remove(pod.name(), &how).await {
+    let preconditions = Preconditions::uid(pod.uid());
+    let params = DeleteParams { grace_period_seconds: Some(0), preconditions, ..DeleteParams::default() };
+    // Not decoded, because the reply for a Pod that is gone need not be a Pod.
+    let pods = ObjectKey { kind: "Pod".into(), namespace: pod.namespace().into(), ..ObjectKey::default() };
+    match Api::raw(conn, pods).delete(pod.name(), &params).await {
         Ok(_) | Err(ApiError::NotFound(_) | ApiError::Conflict(_)) => Ok(()),
         Err(error) => Err(error),
     }

@@ -1,6 +1,6 @@
 //! This machine's Node object: made if it is not there, its labels and taints from the node's
 //! configuration, its status kept true: written when it changes and every 5 minutes.
-use super::{ApiError, create, get, key, node_ipv6, renew::validity_annotation, update};
+use super::{ApiError, node_ipv6, renew::validity_annotation};
 use crate::evidence::node_architecture;
 use crate::pressure::Pressure;
 use crate::pressure::thresholds::{Condition, Conditions};
@@ -15,7 +15,7 @@ use k8s_openapi::{
 };
 use std::{collections::BTreeMap, fs, net::Ipv6Addr, path::PathBuf, sync::Arc, time::Duration};
 use tokio::sync::watch;
-use trellis_client::Api;
+use trellis_client::{Api, PostParams, node::objects};
 use trellis_devices::NodeReport;
 use trellis_model::{
     capabilities::{Capabilities, Capability},
@@ -25,11 +25,7 @@ use trellis_model::{
 };
 use trellis_pod_machine::status::time;
 use trellis_proto::{
-    api::{Consistency, ObjectKey},
-    client::Connection,
-    node_config::NodeConfig,
-    ports,
-    renewal::VALIDITY_ANNOTATION,
+    api::Consistency, client::Connection, node_config::NodeConfig, ports, renewal::VALIDITY_ANNOTATION,
 };
 
 /// Without a change the status is written this often (Kubernetes: nodeStatusReportFrequency, 5 min).
@@ -217,28 +213,29 @@ impl NodeReporter {
         force: bool,
     ) -> Result<Option<NodeStatus>, ApiError> {
         let network = self.network.borrow_and_update().clone();
-        let key = key("Node", "", &self.config.node_name);
+        let nodes = objects::<Node>(&self.conn, "");
+        let name = self.config.node_name.clone();
         // Before any call, because Pods start without the control plane too.
         let last = *self.ipv6.borrow();
         self.refresh_ipv6(last);
         if let Some(old) = written.filter(|_| !force)
             && same(old, &self.status(Some(old), &network, devices))
-            && !self.has_lost(&key, old, devices).await
+            && !self.has_lost(old, devices).await
         {
             return Ok(None);
         }
-        let node = match get::<Node>(&self.conn, &key).await {
+        let node = match nodes.get(&name).await {
             Ok(node) => node,
             Err(ApiError::NotFound(_)) => {
                 if written.is_some() {
-                    tracing::warn!(node = key.name, "this Node was deleted: registering it again");
+                    tracing::warn!(node = name, "this Node was deleted: registering it again");
                 }
-                match create(&self.conn, &key, &self.fresh()).await {
-                    Ok(()) | Err(ApiError::Conflict(_)) => {}
+                match nodes.create(&self.fresh()).await {
+                    Ok(_) | Err(ApiError::Conflict(_)) => {}
                     // Made by somebody else in between.
                     Err(error) => tracing::debug!(%error, "creating the Node"),
                 }
-                get(&self.conn, &key).await?
+                nodes.get(&name).await?
             }
             Err(error) => return Err(error),
         };
@@ -246,15 +243,15 @@ impl NodeReporter {
         if last == NodeIpv6::Unknown || published.is_on() != last.is_on() {
             self.refresh_ipv6(published);
         }
-        let node = self.labelled(&key, node, devices).await?;
+        let node = self.labelled(&nodes, node, devices).await?;
         self.plugin_resources = devices::plugins(&node.metadata).into_keys().collect();
-        let mut node = self.with_role(&key, node).await?;
+        let mut node = self.with_role(&nodes, node).await?;
         let cidr = node.spec.as_ref().and_then(|spec| spec.pod_cidr.as_deref());
         self.machine.pods = cidr.and_then(pods_in).unwrap_or(PODS_MAX);
         let status = self.status(node.status.as_ref(), &network, devices);
         node.status = Some(status);
-        let stored: Node = update(&self.conn, &key, &node, "status").await?;
-        Ok(stored.status)
+        let stored = nodes.replace_status(&name, &PostParams::default(), &node).await?;
+        Ok(stored.object.status)
     }
 
     /// Looks for the machine's address if `last` says that the node is dual stack.
@@ -274,9 +271,9 @@ impl NodeReporter {
 
     /// Whether the Node was deleted, or has lost the last report, as in a restore. Any member's answer will do: the Node
     /// is read again before anything is written.
-    async fn has_lost(&self, key: &ObjectKey, written: &NodeStatus, devices: &NodeReport) -> bool {
-        let nodes = Api::<Node>::dynamic(&self.conn, key.clone()).consistency(Consistency::Stale);
-        let mut node = match nodes.get(&key.name).await {
+    async fn has_lost(&self, written: &NodeStatus, devices: &NodeReport) -> bool {
+        let nodes = objects::<Node>(&self.conn, "").consistency(Consistency::Stale);
+        let mut node = match nodes.get(&self.config.node_name).await {
             Ok(node) => node,
             Err(error) => return matches!(error, ApiError::NotFound(_)),
         };
@@ -349,25 +346,25 @@ impl NodeReporter {
 
     /// Labels the Node of a control-plane member. A machine that was removed from the control plane is refused, and
     /// goes on as a worker.
-    async fn with_role(&self, key: &ObjectKey, node: Node) -> Result<Node, ApiError> {
+    async fn with_role(&self, nodes: &Api<Node>, node: Node) -> Result<Node, ApiError> {
         let mut labelled = node.clone();
         let labels = labelled.metadata.labels.get_or_insert_default();
         let before = labels.insert(node_labels::CONTROL_PLANE.into(), String::new());
         if !self.config.is_control_plane() || before.is_some_and(|value| value.is_empty()) {
             return Ok(node);
         }
-        match update(&self.conn, key, &labelled, "").await {
+        match nodes.replace(&self.config.node_name, &PostParams::default(), &labelled).await {
             Err(ApiError::Forbidden(refusal)) => {
                 tracing::warn!(reason = refusal.status.message(), "cannot label this Node as a control-plane member");
                 Ok(node)
             }
-            other => other,
+            written => Ok(written?.object),
         }
     }
 
     /// Corrects the labels and annotations that describe the machine itself. All others are the cluster's, also those
     /// that the node was registered with.
-    async fn labelled(&self, key: &ObjectKey, mut node: Node, devices: &NodeReport) -> Result<Node, ApiError> {
+    async fn labelled(&self, nodes: &Api<Node>, mut node: Node, devices: &NodeReport) -> Result<Node, ApiError> {
         let has_devices_changed = devices.annotate(&mut node);
         let has_changed = node_ipv6::annotate_networks(&mut node) || has_devices_changed;
         let certificates = validity_annotation(&self.pki_dir);
@@ -379,7 +376,7 @@ impl NodeReporter {
             return Ok(node);
         }
         have.extend(wanted);
-        update(&self.conn, key, &node, "").await
+        Ok(nodes.replace(&self.config.node_name, &PostParams::default(), &node).await?.object)
     }
 
     fn status(&self, old: Option<&NodeStatus>, network: &Result<(), String>, devices: &NodeReport) -> NodeStatus {
@@ -468,9 +465,9 @@ pub(crate) async fn request_evacuation(
     evacuation: Evacuation,
     message: &str,
 ) -> Result<(), ApiError> {
-    let key = key("Node", "", name);
+    let nodes = objects::<Node>(conn, "");
     loop {
-        let mut node: Node = get(conn, &key).await?;
+        let mut node = nodes.get(name).await?;
         let now = time(jiff::Timestamp::now());
         let ready = NodeCondition {
             type_: "Ready".into(),
@@ -486,7 +483,7 @@ pub(crate) async fn request_evacuation(
         if is_dead || !conditions::set(list, ready, now) {
             return Ok(());
         }
-        match update(conn, &key, &node, "status").await {
+        match nodes.replace_status(name, &PostParams::default(), &node).await {
             Err(ApiError::Conflict(_)) => {}
             done => return done.map(drop),
         }

@@ -2,10 +2,8 @@
 //! followed while somebody holds it, forgotten after. What is not known yet is never taken for
 //! absent. When the control plane is silent, an object stands as it was kept on disk.
 use super::{
-    ApiError, get,
+    ApiError,
     kept::{Id, Kept},
-    key,
-    watch::{Item, follow},
 };
 use crate::runtime::spec::env::{RefKind, Refs};
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
@@ -19,6 +17,8 @@ use std::{
     time::Duration,
 };
 use tokio::sync::{mpsc, watch};
+use trellis_client::Event as Item;
+use trellis_client::node::{follow, one_object};
 use trellis_proto::client::Connection;
 
 /// How long a Pod waits for an object before it says so.
@@ -127,16 +127,16 @@ impl RefCache {
         }
     }
 
-    async fn keep<T: Serialize + DeserializeOwned + Send + Sync + 'static>(
+    async fn keep<T: k8s_openapi::Resource + Clone + Serialize + DeserializeOwned + Send + Sync + 'static>(
         &self,
         id: &Id,
         tx: &watch::Sender<Known>,
         refused: &AtomicBool,
         wrap: fn(Arc<T>) -> Known,
     ) {
-        let object = key(id.0.word(), &id.1, &id.2);
+        let object = one_object::<T>(&self.conn, &id.1, &id.2);
         loop {
-            match get::<T>(&self.conn, &object).await {
+            match object.get(&id.2).await {
                 Ok(value) => self.present(id, tx, Arc::new(value), wrap).await,
                 Err(ApiError::NotFound(_)) => self.absent(id, tx).await,
                 Err(error) => {
@@ -147,7 +147,7 @@ impl RefCache {
                 }
             }
             let (items, mut news) = mpsc::channel(8);
-            let follow = follow::<T>(self.conn.clone(), object.clone(), String::new(), items);
+            let follow = follow(object.clone(), items);
             let publish = async {
                 let mut seen = false;
                 while let Some(item) = news.recv().await {

@@ -1,9 +1,5 @@
 //! The cluster's Services that have a ClusterIP, followed for the containers' environment. A copy in
 //! `<data>/services.json` gives containers the same variables after a reboot without the control plane.
-use super::{
-    key,
-    watch::{Item, follow},
-};
 use crate::runtime::spec::service_env::{self, ServiceAddress};
 use k8s_openapi::api::core::v1::Service;
 use serde::{Deserialize, Serialize};
@@ -15,6 +11,8 @@ use std::{
     time::Duration,
 };
 use tokio::sync::{mpsc, watch};
+use trellis_client::Event as Item;
+use trellis_client::node::{follow, objects};
 use trellis_proto::{client::Connection, node_config::write_private};
 
 /// The format of the file.
@@ -123,7 +121,7 @@ async fn run(conn: Connection, known: watch::Sender<Known>) {
                 apply(&known, &mut list, item);
             }
         };
-        let (end, ()) = tokio::join!(follow(conn.clone(), key("Service", "", ""), String::new(), tx), publish);
+        let (end, ()) = tokio::join!(follow(objects::<Service>(&conn, ""), tx), publish);
         if let Err(error) = end {
             tracing::debug!(%error, "the cluster does not serve Services yet");
         }

@@ -4,11 +4,11 @@
 //! be a write through the log to every disk and every watcher, and the last, which says that it
 //! runs, would wait for the one before. So a status that says no more than "not yet" waits a moment
 //! for a better one.
-use super::{ApiError, get, key};
+use super::ApiError;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use std::{sync::Arc, time::Duration};
 use tokio::sync::watch;
-use trellis_api_client::pod::write_status;
+use trellis_client::node::{objects, write_status};
 use trellis_pod_machine::machine::{ALL_RESTARTING, DISRUPTION_TARGET, EVICTED_BY_NODE};
 use trellis_pod_machine::status::{SCHEDULED, sort_conditions};
 use trellis_proto::client::Connection;
@@ -114,7 +114,6 @@ enum Failure {
 async fn write(conn: &Connection, mut object: Pod, status: &PodStatus) -> Result<Pod, Failure> {
     let meta = object.metadata.clone();
     let (namespace, name) = (meta.namespace.unwrap_or_default(), meta.name.unwrap_or_default());
-    let key = key("Pod", &namespace, &name);
     let merged = merge(status, object.status.as_ref());
     if is_written(&object, &merged) {
         return Ok(object);
@@ -123,7 +122,7 @@ async fn write(conn: &Connection, mut object: Pod, status: &PodStatus) -> Result
     match write_status(conn, &object).await {
         Ok(written) => Ok(written),
         Err(ApiError::NotFound(_)) => Err(Failure::Gone),
-        Err(ApiError::Conflict(_)) => match get::<Pod>(conn, &key).await {
+        Err(ApiError::Conflict(_)) => match objects::<Pod>(conn, &namespace).get(&name).await {
             Ok(fresh) if fresh.metadata.uid == meta.uid => Err(Failure::Again(Box::new(fresh))),
             Ok(_) | Err(ApiError::NotFound(_)) => Err(Failure::Gone),
             Err(_) => Err(later(object, stored)),

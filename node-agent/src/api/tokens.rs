@@ -12,7 +12,7 @@ use k8s_openapi::{
 };
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
-use trellis_api_client::pod::request_token;
+use trellis_client::node::request_token;
 use trellis_model::service_account;
 use trellis_proto::{client::Connection, patience::stretched};
 use trellis_volume::tokens::lifetime;

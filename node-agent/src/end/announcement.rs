@@ -8,6 +8,7 @@ use anyhow::Context as _;
 use k8s_openapi::api::core::v1::{ContainerState, ContainerStateWaiting, Node, Pod, PodCondition, PodStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use tokio::time::{Instant, sleep, timeout};
+use trellis_client::{PostParams, node::objects};
 use trellis_model::evacuation::{Evacuation, STOPPED_BY_SHUTDOWN, must_withdraw_stop};
 use trellis_model::{conditions, node_loss};
 use trellis_pod_machine::status::time;
@@ -74,9 +75,9 @@ impl Announcement {
 
     async fn wait_for_other_nodes(&self, grace: Duration) -> anyhow::Result<()> {
         let deadline = Instant::now() + grace.min(stretched(REPLACEMENT_TIMEOUT));
-        let key = api::key("Node", "", &self.node);
+        let nodes = objects::<Node>(&self.conn, "");
         let revision: u64 = loop {
-            let node: Node = call(api::get(&self.conn, &key)).await?;
+            let node = call(nodes.get(&self.node)).await?;
             if Evacuation::of(&node) != Some(Evacuation::ShutdownPending) {
                 break node.metadata.resource_version.unwrap_or_default().parse()?;
             }
@@ -95,7 +96,7 @@ impl Announcement {
     /// Frees a replacement that must not run beside the Pod, and leaves no stale readiness for the next boot.
     pub(super) async fn report_stopped(&self, pod: &ObjectMeta, dir: PodDir) {
         let (Some(namespace), Some(name)) = (&pod.namespace, &pod.name) else { return };
-        let key = api::key("Pod", namespace, name);
+        let pods = objects::<Pod>(&self.conn, namespace);
         let report = async {
             if must_withdraw_stop(pod) {
                 let dir = dir.clone();
@@ -103,7 +104,7 @@ impl Announcement {
             }
             let mut is_saved_as_held = false;
             loop {
-                let mut current = match api::get::<Pod>(&self.conn, &key).await {
+                let mut current = match pods.get(name).await {
                     Ok(current) if current.metadata.uid == pod.uid => current,
                     Ok(_) | Err(ApiError::NotFound(_)) => return Ok(()),
                     Err(error) => return Err(error.into()),
@@ -117,7 +118,7 @@ impl Announcement {
                     is_saved_as_held = is_held;
                 }
                 set_stopped(current.status.get_or_insert_default());
-                match api::update(&self.conn, &key, &current, "status").await {
+                match pods.replace_status(name, &PostParams::default(), &current).await {
                     Err(ApiError::Conflict(_)) => {}
                     done => return anyhow::Ok(done.map(drop)?),
                 }
@@ -130,14 +131,14 @@ impl Announcement {
 
     /// Takes CSI volumes, by their unique names, out of the Node's `volumesInUse`.
     pub(super) async fn report_unmounted(&self, volumes: &BTreeSet<String>) {
-        let key = api::key("Node", "", &self.node);
+        let nodes = objects::<Node>(&self.conn, "");
         let report = async {
             loop {
-                let mut node: Node = api::get(&self.conn, &key).await?;
+                let mut node = nodes.get(&self.node).await?;
                 let listed = &mut node.status.get_or_insert_default().volumes_in_use;
                 listed.iter_mut().for_each(|names| names.retain(|name| !volumes.contains(name)));
                 listed.take_if(|names| names.is_empty());
-                match api::update(&self.conn, &key, &node, "status").await {
+                match nodes.replace_status(&self.node, &PostParams::default(), &node).await {
                     Err(ApiError::Conflict(_)) => {}
                     done => return done.map(drop),
                 }

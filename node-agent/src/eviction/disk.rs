@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use trellis_client::node::objects;
 use trellis_model::storage;
 use trellis_pod_machine::event::Event;
 
@@ -13,7 +14,6 @@ use super::evictor::Evictor;
 use super::limits;
 use super::ranking::{self, Candidate, VolumeUse};
 use super::usage::{self, Ephemeral, Written};
-use crate::api;
 use crate::context::Context;
 use crate::pressure::LIMIT_LABEL;
 use crate::pressure::Signal;
@@ -174,8 +174,8 @@ fn measure(ctx: &Context, view: &PodView, signal: Signal) -> Candidate {
 async fn fetch_claim_sizes(ctx: &Context, candidate: &mut Candidate, breach: &Breach) {
     let namespace = candidate.pod.metadata.namespace.as_deref().unwrap_or_default();
     for volume in candidate.volumes.iter_mut().filter(|volume| volume.used > ranking::negligible(breach)) {
-        let key = api::key("PersistentVolumeClaim", namespace, &volume.claim);
-        let fetched = tokio::time::timeout(CLAIM_TIMEOUT, api::get::<PersistentVolumeClaim>(&ctx.conn, &key)).await;
+        let claims = objects::<PersistentVolumeClaim>(&ctx.conn, namespace);
+        let fetched = tokio::time::timeout(CLAIM_TIMEOUT, claims.get(&volume.claim)).await;
         if let Ok(Ok(claim)) = fetched {
             volume.requested = storage::requested(&claim).bytes().unsigned_abs();
         }

@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, Pod};
+use trellis_client::node::objects;
 use trellis_devices::{Claim, DeviceError, requested_resources};
 use trellis_model::devices;
 
-use crate::api::{self, ApiError};
+use crate::api::ApiError;
 use crate::context::Context;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -42,7 +43,7 @@ pub(crate) async fn allocate(ctx: &Context, pod: &Pod, nvidia_handler: bool) -> 
     let mut plugin_resources = BTreeSet::new();
     // An unknown resource was added by hand, or its plugin has not registered since the agent started.
     if !is_settled && !requested.iter().all(|resource| ctx.devices.knows_resource(resource)) {
-        let node: Node = api::get(&ctx.conn, &api::key("Node", "", &ctx.node_name)).await?;
+        let node = objects::<Node>(&ctx.conn, "").get(&ctx.node_name).await?;
         plugin_resources.extend(devices::plugins(&node.metadata).into_keys());
     }
     Ok(ctx.devices.allocate(pod, &Claim { plugin_resources, nvidia_handler }).await?)

@@ -17,7 +17,6 @@ use super::{
     worker::Worker,
 };
 use crate::{
-    api::{self, watch::Item},
     context::Context,
     eviction::{self, Verdict},
     runtime::netd::NetdError,
@@ -39,6 +38,8 @@ use tokio::{
     sync::{mpsc, watch},
     task::JoinHandle,
 };
+use trellis_client::Event as Item;
+use trellis_client::node::{follow, objects};
 use trellis_model::evacuation::must_withdraw_stop;
 use trellis_model::failover::must_confirm_start;
 use trellis_proto::netd::{Attached, StatusReply};
@@ -130,10 +131,9 @@ async fn detach_orphans(ctx: Arc<Context>, uids: Vec<String>) {
 }
 
 async fn follow_pods(ctx: Arc<Context>, tx: mpsc::Sender<Item<Pod>>) {
-    let selector = format!("spec.nodeName={}", ctx.node_name);
+    let pods = objects::<Pod>(&ctx.conn, "").fields(&format!("spec.nodeName={}", ctx.node_name));
     loop {
-        let key = api::key("Pod", "", "");
-        match api::watch::follow(ctx.conn.clone(), key, selector.clone(), tx.clone()).await {
+        match follow(pods.clone(), tx.clone()).await {
             Ok(()) => return,
             Err(error) => tracing::error!(%error, "cannot watch this node's Pods"),
         }

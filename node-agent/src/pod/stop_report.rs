@@ -7,11 +7,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
+use trellis_client::{PostParams, node::objects, object::Named};
 use trellis_model::evacuation::{STOPPED_BY_SHUTDOWN, is_stopped, must_withdraw_stop};
 use trellis_proto::patience::stretched;
 
 use super::steps::Step;
-use crate::api::{self, ApiError};
+use crate::api::ApiError;
 use crate::state::persist::PodDir;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -48,9 +49,9 @@ pub(super) async fn withdraw(step: &Step) -> Result<(), WithdrawalError> {
 }
 
 async fn overwrite(step: &Step) -> Result<(), WithdrawalError> {
-    let key = api::key("Pod", step.namespace(), step.pod.metadata.name.as_deref().unwrap_or_default());
+    let pods = objects::<Pod>(&step.ctx.conn, step.namespace());
     loop {
-        let mut pod: Pod = api::get(&step.ctx.conn, &key).await?;
+        let mut pod = pods.get(step.pod.name()).await?;
         if pod.metadata.uid != step.pod.metadata.uid || pod.metadata.deletion_timestamp.is_some() {
             return Err(WithdrawalError::Deleted);
         }
@@ -62,7 +63,7 @@ async fn overwrite(step: &Step) -> Result<(), WithdrawalError> {
         for reason in reasons.filter(|reason| *reason == STOPPED_BY_SHUTDOWN) {
             "ContainerCreating".clone_into(reason);
         }
-        match api::update(&step.ctx.conn, &key, &pod, "status").await {
+        match pods.replace_status(pod.name(), &PostParams::default(), &pod).await {
             Err(ApiError::Conflict(_)) => {}
             written => return Ok(written.map(drop)?),
         }

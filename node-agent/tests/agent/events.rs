@@ -3,7 +3,8 @@ use crate::common::control_plane::FakeControlPlane;
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::json;
 use std::time::{Duration, Instant};
-use trellis_api_client::{Note, events::Recorder};
+use trellis_client::node::Recorder;
+use trellis_model::note::Note;
 use trellis_proto::{
     client::Connection,
     identity::Identity,

@@ -18,8 +18,6 @@
 #![forbid(unsafe_code)]
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
-pub use trellis_api_client as api;
-
 pub(crate) mod arrival;
 #[expect(clippy::disallowed_methods, reason = "files that are projected from API objects")]
 pub mod atomic;
@@ -27,6 +25,7 @@ pub mod csi;
 pub mod declared;
 pub(crate) mod departure;
 mod disk_image;
+pub mod env_file;
 mod expand;
 #[cfg(test)]
 mod fixtures;

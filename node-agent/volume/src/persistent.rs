@@ -9,7 +9,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod, Volume};
+use trellis_client::{Error as ApiError, PostParams, node::objects, object::Named};
 use trellis_model::backup;
+use trellis_model::note::Note;
 use trellis_model::storage::{self, DIRECTORY_ADOPTED, DIRECTORY_CREATED, deletion};
 use trellis_model::volume_move::Move;
 use trellis_proto::client::Connection;
@@ -19,8 +21,6 @@ use trellis_proto::patience::stretched;
 
 use super::store::{Store, StoreError, io_error, sync_parents};
 use super::{VolumeError, departure, local, nfs, ownership, pending, reuse};
-use crate::api::Note;
-use crate::api::{self, ApiError};
 
 /// The controller sets a new volume's phase just when its first Pod starts.
 const REPORT_ATTEMPTS: usize = 3;
@@ -81,11 +81,8 @@ pub enum MountError {
 
 /// Writes the volume's status, on condition that nothing has changed since the volume was read.
 pub(super) async fn write_status(conn: &Connection, volume: &PersistentVolume) -> Result<PersistentVolume, ApiError> {
-    api::update(conn, &key_of(volume), volume, "status").await
-}
-
-fn key_of(volume: &PersistentVolume) -> trellis_proto::api::ObjectKey {
-    api::key("PersistentVolume", "", volume.metadata.name.as_deref().unwrap_or_default())
+    let volumes = objects::<PersistentVolume>(conn, "");
+    Ok(volumes.replace_status(volume.name(), &PostParams::default(), volume).await?.object)
 }
 
 /// Where and for whom claims are resolved.
@@ -271,7 +268,7 @@ impl Resolver<'_> {
         else {
             return Ok(());
         };
-        let node: Node = api::get(self.conn, &api::key("Node", "", self.node)).await?;
+        let node = objects::<Node>(self.conn, "").get(self.node).await?;
         let labels = node.metadata.labels.unwrap_or_default();
         if trellis_model::node_affinity::selector_matches(required, self.node, &labels) {
             return Ok(());
@@ -296,7 +293,7 @@ impl Resolver<'_> {
             reported.status.get_or_insert_default().reason = Some(state.to_owned());
             volume = match write_status(self.conn, &reported).await {
                 Err(ApiError::Conflict(_)) if attempt < REPORT_ATTEMPTS => {
-                    api::get(self.conn, &key_of(&volume)).await?
+                    objects::<PersistentVolume>(self.conn, "").get(volume.name()).await?
                 }
                 other => other?,
             };
@@ -322,7 +319,7 @@ impl Resolver<'_> {
 
 fn refuse_if_restoring(volume: &PersistentVolume) -> Result<(), MountError> {
     if backup::awaits_restore(volume) {
-        return Err(MountError::RestorePending(key_of(volume).name));
+        return Err(MountError::RestorePending(volume.name().to_owned()));
     }
     if backup::unlocated_since(volume).is_some() { Err(MountError::Unlocated) } else { Ok(()) }
 }
@@ -337,17 +334,16 @@ pub(super) async fn bound_volume(
     source: &Volume,
     claim: &str,
 ) -> Result<(PersistentVolumeClaim, PersistentVolume), MountError> {
-    let key = api::key("PersistentVolumeClaim", pod.metadata.namespace.as_deref().unwrap_or_default(), claim);
-    let claim: PersistentVolumeClaim = api::get(conn, &key).await?;
+    let claim = objects::<PersistentVolumeClaim>(conn, pod.namespace()).get(claim).await?;
     let mut owners = claim.metadata.owner_references.iter().flatten();
     if source.ephemeral.is_some() && !owners.any(|owner| Some(&owner.uid) == pod.metadata.uid.as_ref()) {
         return Err(MountError::ForeignClaim);
     }
     let name = storage::volume_name(&claim).filter(|_| storage::claim_phase(&claim) != "Pending");
-    let key = api::key("PersistentVolume", "", name.ok_or(MountError::Unbound)?);
-    let volume: PersistentVolume = api::get(conn, &key).await?;
+    let name = name.ok_or(MountError::Unbound)?;
+    let volume = objects::<PersistentVolume>(conn, "").get(name).await?;
     if storage::claim_uid(&volume) != claim.metadata.uid.as_deref() || storage::claim_phase(&claim) != "Bound" {
-        return Err(MountError::Misbound(key.name));
+        return Err(MountError::Misbound(name.to_owned()));
     }
     Ok((claim, volume))
 }

@@ -9,17 +9,16 @@ use anyhow::Context as _;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
+use trellis_client::node::{follow, objects};
+use trellis_client::{Api, Error as ApiError, Event as Item};
 use trellis_model::backup::{awaits_restore, restore_of, unlocated_since};
 use trellis_model::storage::deletion::{self, Step};
 use trellis_model::storage::{self, DIRECTORY_DELETED, expansion};
-use trellis_proto::api::ObjectKey;
 
 use super::persistent::write_status;
 use super::store::{Holder, Store, TrashReason};
 use super::transfer::{Context, trash};
 use super::{arrival, departure, expand, pending};
-use crate::api::watch::{Item, follow};
-use crate::api::{self, ApiError};
 
 /// The first delay after a failure, which doubles up to the last.
 const RETRY_FIRST: Duration = Duration::from_secs(1);
@@ -51,7 +50,7 @@ impl Reclaimer {
         tokio::task::spawn_blocking(move || leftovers.into_iter().for_each(Holder::dispose_or_warn));
         loop {
             let (tx, items) = mpsc::channel(8);
-            let watch = follow(self.ctx.conn.clone(), key(""), self.selector(), tx);
+            let watch = follow(self.volumes(), tx);
             if let (Err(error), ()) = tokio::join!(watch, self.follow(items)) {
                 tracing::debug!(%error, "the cluster does not serve PersistentVolumes yet");
             }
@@ -114,7 +113,7 @@ impl Reclaimer {
 
     /// Every step ends with a status write, whose watch event brings on the next.
     async fn sync(&self, name: &str) -> anyhow::Result<()> {
-        let volume: PersistentVolume = match api::get(&self.ctx.conn, &key(name)).await {
+        let volume = match self.volumes().get(name).await {
             Err(ApiError::NotFound(_)) => return Ok(()),
             other => other?,
         };
@@ -158,16 +157,12 @@ impl Reclaimer {
     }
 
     async fn list(&self) -> anyhow::Result<Vec<PersistentVolume>> {
-        api::list(&self.ctx.conn, &key(""), self.selector()).await.context("cannot list the node's volumes")
+        Ok(self.volumes().list().await.context("cannot list the node's volumes")?.items)
     }
 
-    fn selector(&self) -> String {
-        format!("spec.nodeName={}", self.ctx.node_name)
+    fn volumes(&self) -> Api<PersistentVolume> {
+        objects(&self.ctx.conn, "").fields(&format!("spec.nodeName={}", self.ctx.node_name))
     }
-}
-
-fn key(name: &str) -> ObjectKey {
-    api::key("PersistentVolume", "", name)
 }
 
 fn needs_work(volume: &PersistentVolume) -> bool {

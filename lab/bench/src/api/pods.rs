@@ -11,7 +11,7 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use trellis_client::{Connection, Deletion, key_of};
+use trellis_client::{Connection, DeleteParams, key_of};
 use trellis_model::Resource;
 use trellis_proto::api::CreateRequest;
 
@@ -58,8 +58,8 @@ pub(crate) fn idle_pod(serial: u64) -> CreateRequest {
 }
 
 async fn delete(connection: Connection, name: String) -> std::result::Result<(), String> {
-    let how = Deletion { grace_period_seconds: Some(0), ..Deletion::default() };
-    match trellis_client::Api::raw(&connection, key_of(Resource::Pod, "default", "")).remove(&name, &how).await {
+    let params = DeleteParams { grace_period_seconds: Some(0), ..DeleteParams::default() };
+    match trellis_client::Api::raw(&connection, key_of(Resource::Pod, "default", "")).delete(&name, &params).await {
         Ok(_) | Err(trellis_client::Error::NotFound(_)) => Ok(()),
         Err(error) => Err(error.to_string()),
     }

@@ -8,7 +8,6 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use trellis_client::key_of;
 use trellis_model::Resource;
 
 use super::{
@@ -18,7 +17,7 @@ use super::{
 };
 use crate::{
     Bench, Error, Result,
-    api::{pods, writes::create_request},
+    api::pods,
     backend::Backend,
     cluster::Api,
     load, netns, network,
@@ -113,15 +112,11 @@ pub(crate) fn create(api: &Api, name: &str, protocol: &str, endpoint: SocketAddr
 /// Creates the Services `s0`, `s1`, … with one endpoint each.
 pub(crate) fn create_many(api: &Api, count: usize, endpoint: SocketAddr) -> Result<()> {
     let objects = (0..count).map(|n| format!("s{n}")).flat_map(|name| {
-        [
-            (key_of(Resource::Service, NAMESPACE, &name), service(&name, "TCP", endpoint)),
-            (key_of(Resource::EndpointSlice, NAMESPACE, &name), slice(&name, "TCP", endpoint)),
-        ]
+        [(Resource::Service, service(&name, "TCP", endpoint)), (Resource::EndpointSlice, slice(&name, "TCP", endpoint))]
     });
-    api.runtime().block_on(load::each(objects, CREATED_AT_ONCE, |(key, object)| async move {
-        let request = create_request(key, object.to_string());
-        let created = api.connection().call(|chan| chan.create(request.clone())).await;
-        created.map(drop).map_err(|status| status.message().to_owned())
+    api.runtime().block_on(load::each(objects, CREATED_AT_ONCE, |(kind, object)| async move {
+        let created = api.objects(kind, NAMESPACE).create(&object).await;
+        created.map(drop).map_err(|error| error.to_string())
     }))
 }
 

@@ -78,7 +78,7 @@ fn bring_up(bench: &Bench<'_>, lab: &Namespaces) -> Result<Api> {
     workload::provide(lab.layout(), lab.bin_dir())?;
     let api = Api::open(&lab.layout().contexts())?;
     for member in lab.topology().control_planes() {
-        api.wait(api.objects(Resource::Node, "").patch(&member.name, &json!({"spec": {"unschedulable": true}})))?;
+        api.patch("Node", "", &member.name, &json!({"spec": {"unschedulable": true}}))?;
     }
     Ok(api)
 }

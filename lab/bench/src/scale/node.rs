@@ -10,13 +10,13 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 use tokio::{runtime::Handle, sync::Semaphore};
 use tonic::{Request, Status};
-use trellis_api_client::pod::{request_token, write_status};
-use trellis_api_client::{Note, events::Recorder, get, update};
-use trellis_client::{Api, Event, Retry, Write, key_of, watcher::watcher};
+use trellis_client::node::{Recorder, objects, request_token, write_status};
+use trellis_client::{Api, Event, PostParams, Retry, key_of, watcher::watcher};
 use trellis_model::{
     Resource, Typed as _,
     capabilities::{Capabilities, Capability},
     k8s_openapi::api::core::v1::Pod,
+    note::Note,
     service_account::tokens_of,
 };
 use trellis_proto::{
@@ -67,12 +67,12 @@ pub(super) async fn start(cluster: &Cluster, number: usize, fleet: &Arc<Fleet>) 
     let [agent, netd] = join(&cluster.admin, &cluster.context, number).await?;
     let (heartbeat, beating) = Heartbeat::new(agent.clone(), name.clone());
 
-    let (mut node, own) = (fleet::node(number), key_of(Resource::Node, "", &name));
+    let mut node = fleet::node(number);
     node["status"]["declaredFeatures"] = json!(Capabilities::supported().without(Capability::ImageSharing).names());
-    let nodes = Api::raw(&agent, own.clone()).timeout(CALL_LIMIT);
-    nodes.write_json(Write::Create, &name, node.to_string().into()).await.map_err(|error| error.to_string())?;
+    let nodes = Api::<Value>::dynamic(&agent, key_of(Resource::Node, "", ""));
+    nodes.clone().timeout(CALL_LIMIT).create(&node).await.map_err(|error| error.to_string())?;
     cluster.heartbeats.spawn(beating);
-    while update(&agent, &own, &node, "status").await.is_err() {
+    while nodes.replace_status(&name, &PostParams::default(), &node).await.is_err() {
         tokio::time::sleep(RETRY_DELAY).await;
     }
 
@@ -124,11 +124,12 @@ impl Pods {
             self.recorder
                 .note(&pod, Note { warning: false, reason, message: message.into(), container: Some("c".into()) });
         }
-        let key = key_of(Resource::Pod, "default", pod.metadata.name.as_deref().unwrap_or_default());
+        let name = pod.metadata.name.clone().unwrap_or_default();
         pod.status = Pod::from_manifest(&json!({"status": status})).map_err(|error| error.to_string())?.status;
         while write_status(&self.agent, &pod).await.is_err() {
             tokio::time::sleep(RETRY_DELAY).await;
-            pod.metadata = get::<Pod>(&self.agent, &key).await.map_or(pod.metadata, |fresh| fresh.metadata);
+            let fresh = objects::<Pod>(&self.agent, "default").get(&name).await;
+            pod.metadata = fresh.map_or(pod.metadata, |fresh| fresh.metadata);
         }
         fleet.note_running();
         while self.recorder.has_backlog() {

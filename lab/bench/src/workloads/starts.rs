@@ -19,10 +19,7 @@ use trellis_model::Resource;
 
 use crate::{
     Bench, Error, Result,
-    api::{
-        pods,
-        writes::{connections, create_request},
-    },
+    api::{pods, writes::connections},
     backend::{Backend, Namespaces},
     load,
     report::{Aim, Figure, percentile},
@@ -180,10 +177,9 @@ fn late(why: &str) -> Error {
 }
 
 async fn create(connection: &Connection, pod: &Value) -> Result<()> {
-    let name = name_of(pod);
-    let request = create_request(key_of(Resource::Pod, "default", name), pod.to_string());
-    let created = connection.resources().create(request).await;
-    created.map(drop).map_err(Error::api(format!("create Pod {name}")))
+    let pods = Api::<Value>::dynamic(connection, key_of(Resource::Pod, "default", ""));
+    let created = pods.create(pod).await.map_err(tonic::Status::from);
+    created.map(drop).map_err(Error::api(format!("create Pod {}", name_of(pod))))
 }
 
 /// Returns with the initial list's end; goes on telling changes beside.

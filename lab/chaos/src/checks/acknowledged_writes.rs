@@ -4,13 +4,9 @@ use std::{collections::BTreeSet, time::Duration};
 
 use serde_json::json;
 use tonic::Status;
-use trellis_client::key_of;
+use trellis_client::{Api, Patch, PatchParams, key_of};
 use trellis_model::{Resource, Typed, k8s_openapi::api::core::v1::ConfigMap};
-use trellis_proto::{
-    api::{ApplyRequest, Consistency, ObjectReply, PatchRequest},
-    client::{Connection, request_id},
-    patience::stretched,
-};
+use trellis_proto::{api::Consistency, client::Connection, patience::stretched};
 
 use super::{Outcome, Violation};
 use crate::{
@@ -21,6 +17,7 @@ use crate::{
 
 pub(crate) const NAME: &str = "No acknowledged write lost";
 const PERIOD: Duration = Duration::from_millis(100);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 const KEYS_PER_OBJECT: u64 = 100;
 
 #[derive(Clone, Debug)]
@@ -38,8 +35,7 @@ pub(crate) async fn write(connection: Connection, clock: Clock, log: Shared<Vec<
     let mut created = String::new();
     for number in 0.. {
         let name = object_of(number);
-        if let Ok(reply) = add_key(&connection, &name, number, created != name).await {
-            let revision = reply.object.map_or(0, |object| object.revision);
+        if let Ok(revision) = add_key(&connection, &name, number, created != name).await {
             log.lock().push(Acknowledged { number, revision, at: clock.now() });
             created = name;
         }
@@ -47,17 +43,17 @@ pub(crate) async fn write(connection: Connection, clock: Clock, log: Shared<Vec<
     }
 }
 
-async fn add_key(connection: &Connection, name: &str, number: u64, create: bool) -> Result<ObjectReply, Status> {
-    let key = Some(key_of(Resource::ConfigMap, NAMESPACE, name));
+/// Returns the revision of the write.
+async fn add_key(connection: &Connection, name: &str, number: u64, create: bool) -> Result<u64, trellis_client::Error> {
+    let config_maps = Api::raw(connection, key_of(Resource::ConfigMap, NAMESPACE, ""));
+    let params = PatchParams::default();
     if create {
-        let json = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}}).to_string().into();
-        let request = ApplyRequest { key: key.clone(), json, request_id: request_id(), dry_run: false };
-        connection.call(|_| async { connection.resources().apply(request.clone()).await }).await?;
+        let empty = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}});
+        config_maps.patch(name, &params, &Patch::ClientSideApply(empty)).await?;
     }
-    let merge_patch = json!({"data": {format!("w{number}"): "written"}}).to_string().into();
-    let request = PatchRequest { key, merge_patch, request_id: request_id(), ..PatchRequest::default() };
-    let attempt = |_| async { connection.resources().patch(request.clone()).await };
-    connection.call_within(stretched(Duration::from_secs(2)), attempt).await.map(tonic::Response::into_inner)
+    let patch = Patch::Merge(json!({"data": {format!("w{number}"): "written"}}));
+    let written = config_maps.timeout(WRITE_TIMEOUT).patch(name, &params, &patch).await?;
+    Ok(written.object.revision)
 }
 
 /// The numbers of the writes that the cluster has now.

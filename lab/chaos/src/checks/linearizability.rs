@@ -2,6 +2,7 @@
 //!
 //! One client per member reads a ConfigMap and updates it on the condition that its resourceVersion is unchanged.
 //! Every value is written once, so this is a compare-and-swap register, which the WGL checker of `todc-utils` checks.
+//! Each operation is one call to one member, so they use the gRPC methods: `Api` would retry.
 //! The clients move to a new register regularly, because the search is exponential in the worst case.
 
 use std::{collections::BTreeMap, time::Duration};

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, path::Path, time::Duration};
 use serde_json::Value;
 use tokio::runtime::Runtime;
 use tonic::{Code, Status};
-use trellis_client::{Deletion, Write, key_of};
+use trellis_client::{DeleteParams, Patch, PatchParams, key_of};
 use trellis_model::{AnyObject, Resource, Typed};
 use trellis_proto::{
     api::{
@@ -105,7 +105,7 @@ impl Api {
         let kind = manifest["kind"].as_str().unwrap_or_default();
         let name = manifest["metadata"]["name"].as_str().unwrap_or_default();
         let objects = self.dynamic(key(kind, manifest["metadata"]["namespace"].as_str().unwrap_or("default"), ""));
-        self.wait(objects.write_json(Write::Apply, name, manifest.to_string().into())).map(drop)
+        self.wait(objects.patch(name, &PatchParams::default(), &Patch::ClientSideApply(manifest))).map(drop)
     }
 
     /// Starts the deletion of the object, if it exists.
@@ -125,7 +125,8 @@ impl Api {
 
     /// Applies a JSON merge patch.
     pub fn patch(&self, kind: &str, namespace: &str, name: &str, patch: &Value) -> Result<()> {
-        self.wait(self.dynamic(key(kind, namespace, "")).patch(name, patch)).map(drop)
+        let objects = self.dynamic(key(kind, namespace, ""));
+        self.wait(objects.patch(name, &PatchParams::default(), &Patch::Merge(patch))).map(drop)
     }
 
     /// Deletes an object; none of that name is fine.
@@ -241,7 +242,7 @@ pub(crate) async fn delete_if_exists(
     name: &str,
     grace_period_seconds: Option<i64>,
 ) -> Result<(), trellis_client::Error> {
-    match objects.remove(name, &Deletion { grace_period_seconds, ..Deletion::default() }).await {
+    match objects.delete(name, &DeleteParams { grace_period_seconds, ..DeleteParams::default() }).await {
         Ok(_) | Err(trellis_client::Error::NotFound(_)) => Ok(()),
         Err(error) => Err(error),
     }

@@ -9,6 +9,7 @@ mod kubectl;
 use std::fmt::Display;
 
 use serde_json::Value;
+use trellis_client::{Patch, PatchParams};
 use trellis_model::{AnyObject, Resource, Typed};
 use trellis_proto::{api::LogsRequest, client::Connection};
 
@@ -75,7 +76,10 @@ impl Client {
     /// Applies a JSON merge patch.
     pub fn patch<T: Typed>(&self, namespace: &str, name: &str, patch: &Value) -> Result<()> {
         match self {
-            Self::Lab(api) => api.wait(api.objects(T::RESOURCE, namespace).patch(name, patch)).map(drop),
+            Self::Lab(api) => {
+                let objects = api.objects(T::RESOURCE, namespace);
+                api.wait(objects.patch(name, &PatchParams::default(), &Patch::Merge(patch))).map(drop)
+            }
             Self::Context(kubectl) => kubectl.patch::<T>(namespace, name, patch),
         }
     }

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use serde_json::json;
-use trellis_model::{Resource, node_labels};
+use trellis_model::node_labels;
 use trellis_proto::{node_config::Role, patience::stretched};
 
 use crate::{
@@ -22,6 +22,6 @@ pub(super) fn set_restricted(api: &Api, node: &Node) -> Result<()> {
     }
     let patch = json!({"metadata": {"labels": labels}});
     wait::until(&format!("node {} to register", node.name), stretched(REGISTRATION_LIMIT), || {
-        api.wait(api.objects(Resource::Node, "").patch(&node.name, &patch)).map(drop).map_err(|error| error.to_string())
+        api.patch("Node", "", &node.name, &patch).map_err(|error| error.to_string())
     })
 }

@@ -101,10 +101,7 @@ impl Remover<'_> {
         let evacuated = self.drain().and_then(|()| self.check_quorum()).and_then(|()| self.check_volumes());
         if evacuated.is_err()
             && object["spec"]["unschedulable"] != true
-            && self
-                .api
-                .wait(self.api.objects(Resource::Node, "").patch(name, &json!({"spec": {"unschedulable": null}})))
-                .is_ok()
+            && self.api.patch("Node", "", name, &json!({"spec": {"unschedulable": null}})).is_ok()
         {
             self.progress.done(&format!("{name} is schedulable again"));
         }

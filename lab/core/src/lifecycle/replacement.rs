@@ -120,14 +120,14 @@ fn copy_labels(api: &Api, old: &Node) -> Result<()> {
         "metadata": {"labels": labels, "resourceVersion": new["metadata"]["resourceVersion"]},
         "spec": {"taints": taints, "unschedulable": old.spec().unschedulable},
     });
-    api.wait(nodes.patch(old.name(), &patch)).map(drop)
+    api.patch("Node", "", old.name(), &patch)
 }
 
 /// An agent looks for missed imports once a minute, and when its Node changes.
 fn wake_agent(api: &Api, node: &str) -> Result<()> {
     for value in [Some("true"), None] {
         let patch = json!({"metadata": {"annotations": {WAKE_ANNOTATION: value}}});
-        api.wait(api.objects(Resource::Node, "").patch(node, &patch))?;
+        api.patch("Node", "", node, &patch)?;
     }
     Ok(())
 }

@@ -2,11 +2,11 @@
 
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::node::v1::RuntimeClass;
+use trellis_client::node::objects;
 use trellis_devices::NVIDIA_HANDLER;
-use trellis_proto::api::ObjectKey;
 use trellis_proto::client::Connection;
 
-use crate::api::{self, ApiError};
+use crate::api::ApiError;
 use crate::pod::event::Event;
 
 /// The handlers that ask for no more isolation than the built-in runtime gives.
@@ -26,8 +26,7 @@ pub(crate) enum Handler {
 pub(crate) async fn handler(conn: &Connection, pod: &Pod, was_refused: bool) -> Result<Handler, Box<Event>> {
     let class = pod.spec.as_ref().and_then(|spec| spec.runtime_class_name.as_deref());
     let Some(class) = class.filter(|class| !class.is_empty()) else { return Ok(Handler::Default) };
-    let key = ObjectKey { group: "node.k8s.io".into(), ..api::key("RuntimeClass", "", class) };
-    let handler = match api::get::<RuntimeClass>(conn, &key).await {
+    let handler = match objects::<RuntimeClass>(conn, "").get(class).await {
         Ok(class) => Some(class.handler),
         Err(ApiError::NotFound(_) | ApiError::Invalid(_)) => None,
         Err(error) => return Err(Box::new(Event::SandboxFailed { message: format!("cannot read {error}") })),

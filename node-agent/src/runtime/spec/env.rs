@@ -1,11 +1,11 @@
 //! A container's variables: env and envFrom, resolved against the Pod, its node, ConfigMaps and
 //! Secrets. The driver fetches what [`references`] names.
-use super::env_file::{self, EnvFileError};
 use super::{SpecError, expand::expand};
 use k8s_openapi::api::core::v1::{Container, EnvVarSource, FileKeySelector, Pod};
 use std::collections::{BTreeMap, BTreeSet};
 use trellis_model::{pod_resources, resources::Amounts};
 use trellis_volume::Places;
+use trellis_volume::env_file::{self, EnvFileError};
 pub use trellis_volume::inputs::{Facts, RefKind, Refs, container_named, field, resource};
 
 /// The ConfigMaps and Secrets that a container's env needs.

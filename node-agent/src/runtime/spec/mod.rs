@@ -6,7 +6,6 @@
 pub mod capabilities;
 pub mod devices;
 pub mod env;
-pub mod env_file;
 pub use trellis_volume::variables as expand;
 #[cfg(test)]
 mod kubelet_tests;
@@ -89,7 +88,7 @@ pub enum SpecError {
         /// The path in it.
         path: String,
         /// What is wrong.
-        error: env_file::EnvFileError,
+        error: trellis_volume::env_file::EnvFileError,
     },
     /// It has no value for the key.
     #[error("environment variable key {key:?} not found in file {path:?} of volume {volume:?}")]

@@ -110,7 +110,7 @@ impl Node {
             .env(
                 "RUST_LOG",
                 "info,trellis_node_agent=debug,trellis_pod_machine=debug,trellis_volume=debug,\
-                 trellis_api_client=debug,trellis_client=debug",
+                 trellis_client=debug",
             );
         for (name, value) in arguments {
             command = command.arg(name).arg(value);

@@ -4,10 +4,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use tonic::Code;
+use trellis_client::Error as ApiError;
 use trellis_proto::file::FileError;
 use trellis_sandbox::SandboxError;
 
-use crate::api::ApiError;
 use crate::persistent::MountError;
 
 /// Why a CSI volume cannot be mounted or unmounted.

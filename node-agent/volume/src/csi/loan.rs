@@ -13,6 +13,7 @@ use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
+use trellis_client::node::objects;
 use trellis_model::backup::{awaits_restore, restore_of};
 use trellis_proto::api::CheckDiskRequest;
 use trellis_proto::api::restores_client::RestoresClient;
@@ -22,7 +23,6 @@ use super::mounter::{Reservation, Target};
 use super::record::{Publication, State, VolumeId};
 use super::source::Source;
 use super::{Csi, CsiError, LONGEST_POLL};
-use crate::api;
 use crate::kubelet::locked;
 use crate::persistent::MountError;
 use crate::store::Disk;
@@ -121,7 +121,7 @@ impl Csi {
     }
 
     async fn read_for_transfer(&self, name: &str) -> Result<Source, CsiError> {
-        let volume: PersistentVolume = api::get(&self.conn, &api::key("PersistentVolume", "", name)).await?;
+        let volume = objects::<PersistentVolume>(&self.conn, "").get(name).await?;
         Source::of_transfer(&self.conn, volume).await
     }
 
@@ -227,8 +227,7 @@ impl Csi {
             Some((disk, is_closed))
         };
         let Some((disk, is_closed)) = spawn_blocking(inspect).await? else { return Ok(()) };
-        let key = api::key("PersistentVolume", "", &publication.directory);
-        let volume: PersistentVolume = match api::get(&self.conn, &key).await {
+        let volume = match objects::<PersistentVolume>(&self.conn, "").get(&publication.directory).await {
             Ok(volume) => volume,
             Err(_) if is_closed => return Err(MountError::RestoreUnconfirmed.into()),
             Err(_) => return Ok(()),

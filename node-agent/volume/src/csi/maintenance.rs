@@ -7,15 +7,16 @@ use k8s_openapi::api::storage::v1::CSIDriver;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use tokio::sync::mpsc;
 use tonic::Code;
+use trellis_client::node::{self, objects, one_object};
+use trellis_client::{Event as Item, PostParams, object::Named};
+use trellis_model::note::Note;
 use trellis_model::storage;
 use trellis_proto::csi::node::node_expand_volume_request::CapacityRange;
 use trellis_proto::csi::node::{NodeExpandVolumeRequest, NodeFeature};
 
 use super::plugin::TRANSIENT_CODES;
-use super::source::{Source, find, secrets, storage_key};
+use super::source::{Source, secrets};
 use super::{Csi, CsiError};
-use crate::api::Note;
-use crate::api::{self, watch::Item};
 
 const REPUBLISH_PERIOD: Duration = Duration::from_secs(60);
 const RETRY_PERIOD: Duration = Duration::from_secs(20);
@@ -46,10 +47,10 @@ impl Csi {
     /// For drivers with `requiresRepublish`, which use it to rotate what they have written.
     async fn republish(&self, pod: &Pod, volume: &Volume, record: Recorder<'_>) {
         let Some((known, _)) = self.mounter.records.find(uid(pod), &volume.name) else { return };
-        let key = storage_key("CSIDriver", &known.id.driver);
+        let drivers = objects::<CSIDriver>(&self.conn, "");
         loop {
             tokio::time::sleep(REPUBLISH_PERIOD).await;
-            let Ok(Some(driver)) = find::<CSIDriver>(&self.conn, &key).await else { continue };
+            let Ok(driver) = drivers.get(&known.id.driver).await else { continue };
             if driver.spec.requires_republish == Some(true)
                 && let Err(error) = self.publish(pod, volume).await
             {
@@ -60,12 +61,10 @@ impl Csi {
 
     async fn watch_size(&self, pod: &Pod, volume: &Volume, record: Recorder<'_>) {
         let Some(claim) = storage::claim_name(pod, volume) else { return };
-        let key = api::key("PersistentVolumeClaim", pod.metadata.namespace.as_deref().unwrap_or_default(), &claim);
+        let watched = one_object::<PersistentVolumeClaim>(&self.conn, pod.namespace(), &claim);
         let (sender, changes) = mpsc::channel(4);
         let follow = async {
-            while let Err(error) =
-                api::watch::follow(self.conn.clone(), key.clone(), String::new(), sender.clone()).await
-            {
+            while let Err(error) = node::follow(watched.clone(), sender.clone()).await {
                 tracing::debug!(%error, "cannot watch a claim; will retry");
                 tokio::time::sleep(RETRY_PERIOD).await;
             }
@@ -130,9 +129,8 @@ impl Csi {
             Err(error) => fail(&mut new, error, storage::requested(claim) != storage::capacity(volume)),
         }
         if new != *claim {
-            let namespace = claim.metadata.namespace.as_deref().unwrap_or_default();
-            let key = api::key("PersistentVolumeClaim", namespace, claim.metadata.name.as_deref().unwrap_or_default());
-            api::update(&self.conn, &key, &new, "status").await?;
+            let claims = objects::<PersistentVolumeClaim>(&self.conn, claim.namespace());
+            claims.replace_status(claim.name(), &PostParams::default(), &new).await?;
         }
         outcome.map(|()| true)
     }
@@ -206,7 +204,7 @@ fn fail(claim: &mut PersistentVolumeClaim, error: &CsiError, wants_other_size: b
             type_: RESIZE_ERROR.to_owned(),
             status: "True".to_owned(),
             message,
-            last_transition_time: Some(api::time(jiff::Timestamp::now())),
+            last_transition_time: Some(trellis_model::conditions::time(jiff::Timestamp::now())),
             ..PersistentVolumeClaimCondition::default()
         }),
     }

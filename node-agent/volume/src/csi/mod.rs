@@ -34,6 +34,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Pod, Volume};
 use tokio::sync::Notify;
 use tokio::time::Instant;
+use trellis_model::note::Note;
 use trellis_proto::client::Connection;
 
 pub use self::error::CsiError;
@@ -44,7 +45,6 @@ use self::plugin::Plugins;
 pub use self::record::detach_all;
 pub use self::shutdown::Shutdown;
 use self::source::Source;
-use crate::api::Note;
 use crate::kubelet::locked;
 
 /// How long one attempt waits for a driver or an attachment before the Pod gets an Event.

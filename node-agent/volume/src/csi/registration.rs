@@ -13,6 +13,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::Node;
 use tokio::time::{Instant, timeout};
 use tonic::Status;
+use trellis_client::Error as ApiError;
 use trellis_model::{names, node_labels};
 use trellis_proto::csi::node::node_client::NodeClient;
 use trellis_proto::csi::node::{NodeGetCapabilitiesRequest, NodeGetInfoRequest};
@@ -21,7 +22,6 @@ use trellis_proto::csi::registration::{InfoRequest, RegistrationStatus};
 
 use super::Csi;
 use super::plugin::{Plugin, channel};
-use crate::api::ApiError;
 
 const REGISTRY: &str = "plugins_registry";
 const SCAN_PERIOD: Duration = Duration::from_secs(1);

@@ -8,12 +8,11 @@ use k8s_openapi::api::storage::v1::{CSINode, CSINodeDriver, VolumeNodeResources}
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use serde::Serialize;
 use serde_json::json;
+use trellis_client::{Error as ApiError, PostParams, node::objects};
 use trellis_model::storage::csi;
 
 use super::Csi;
 use super::plugin::Plugin;
-use super::source::{find, storage_key};
-use crate::api::{self, ApiError};
 
 /// The annotation of a Node with its ID for each driver.
 const NODE_IDS: &str = "csi.volume.kubernetes.io/nodeid";
@@ -22,11 +21,12 @@ const MAX_CONFLICTS: usize = 8;
 
 impl Csi {
     pub(super) async fn read_node(&self) -> Result<Node, ApiError> {
-        api::get(&self.conn, &api::key("Node", "", &self.node)).await
+        objects::<Node>(&self.conn, "").get(&self.node).await
     }
 
     async fn write_node(&self, node: &Node, subresource: &str) -> Result<Node, ApiError> {
-        api::update(&self.conn, &api::key("Node", "", &self.node), node, subresource).await
+        let nodes = objects::<Node>(&self.conn, "");
+        Ok(nodes.replace_subresource(subresource, &self.node, &PostParams::default(), node).await?.object)
     }
 
     /// Makes the Node show the volumes in use, and which of them are fenced.
@@ -88,7 +88,7 @@ impl Csi {
     }
 
     async fn write_csi_node(&self, node: &Node, plugins: &[Arc<Plugin>]) -> Result<(), ApiError> {
-        let key = storage_key("CSINode", &self.node);
+        let csi_nodes = objects::<CSINode>(&self.conn, "");
         let drivers: Vec<CSINodeDriver> = plugins.iter().map(|plugin| entry(plugin)).collect();
         let owners = Some(vec![OwnerReference {
             api_version: "v1".to_owned(),
@@ -97,21 +97,21 @@ impl Csi {
             uid: node.metadata.uid.clone().unwrap_or_default(),
             ..OwnerReference::default()
         }]);
-        let Some(mut stored) = find::<CSINode>(&self.conn, &key).await? else {
+        let Some(mut stored) = csi_nodes.get_opt(&self.node).await? else {
             let metadata = ObjectMeta { name: Some(self.node.clone()), owner_references: owners, ..Default::default() };
             let mut new = CSINode { metadata, ..CSINode::default() };
             new.spec.drivers = drivers;
-            return api::create(&self.conn, &key, &new).await;
+            return csi_nodes.create(&new).await.map(drop);
         };
         // An entry is immutable, so one that has changed is removed first.
         if stored.spec.drivers.iter().any(|old| !drivers.contains(old)) {
             stored.spec.drivers.retain(|old| drivers.contains(old));
-            stored = api::update(&self.conn, &key, &stored, "").await?;
+            stored = csi_nodes.replace(&self.node, &PostParams::default(), &stored).await?.object;
         }
         if stored.spec.drivers != drivers || stored.metadata.owner_references != owners {
             stored.spec.drivers = drivers;
             stored.metadata.owner_references = owners;
-            api::update(&self.conn, &key, &stored, "").await?;
+            csi_nodes.replace(&self.node, &PostParams::default(), &stored).await?;
         }
         Ok(())
     }

@@ -6,11 +6,10 @@ use k8s_openapi::api::core::v1::{
     CSIPersistentVolumeSource, PersistentVolume, PersistentVolumeClaim, Pod, Secret, SecretReference, Volume,
 };
 use k8s_openapi::api::storage::v1::{CSIDriver, CSIDriverSpec, TokenRequest, VolumeAttachment};
-use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
+use trellis_client::node::{objects, token_request};
 use trellis_model::storage::{self, csi};
 use trellis_model::{backup, node_loss, service_account};
-use trellis_proto::api::ObjectKey;
 use trellis_proto::api::access_client::AccessClient;
 use trellis_proto::client::Connection;
 use trellis_proto::csi::node::volume_capability::{Access, Mount};
@@ -21,7 +20,6 @@ use super::CsiError;
 use super::mounter::Parameters;
 use super::plugin::Plugin;
 use super::record::{Publication, VolumeId};
-use crate::api::{self, ApiError};
 use crate::persistent::{MountError, bound_volume};
 
 const TOKENS: &str = "csi.storage.k8s.io/serviceAccount.tokens";
@@ -49,7 +47,7 @@ impl Source {
             Some(claim) => Self::persistent(pod, bound_volume(conn, pod, volume, &claim).await?)?,
             None => Self::inline(pod, volume)?,
         };
-        source.driver = find(conn, &storage_key("CSIDriver", &source.id.driver)).await?;
+        source.driver = objects::<CSIDriver>(conn, "").get_opt(&source.id.driver).await?;
         let mode = if source.id.is_inline { "Ephemeral" } else { "Persistent" };
         let modes = source.driver.as_ref().and_then(|driver| driver.spec.volume_lifecycle_modes.as_ref());
         if !modes.map_or(!source.id.is_inline, |modes| modes.iter().any(|offered| offered == mode)) {
@@ -62,7 +60,7 @@ impl Source {
     pub async fn of_transfer(conn: &Connection, volume: PersistentVolume) -> Result<Self, CsiError> {
         let mut source = Self::persistent(&Pod::default(), (PersistentVolumeClaim::default(), volume))?;
         source.read_only = source.spec.read_only == Some(true);
-        source.driver = find(conn, &storage_key("CSIDriver", &source.id.driver)).await?;
+        source.driver = objects::<CSIDriver>(conn, "").get_opt(&source.id.driver).await?;
         Ok(source)
     }
 
@@ -146,7 +144,7 @@ impl Source {
             return Ok(permission);
         }
         let (driver, name) = (self.id.driver.clone(), attachment_name(&self.id.driver, &self.id.handle, node));
-        let attachment = find::<VolumeAttachment>(conn, &storage_key("VolumeAttachment", &name)).await?;
+        let attachment = objects::<VolumeAttachment>(conn, "").get_opt(&name).await?;
         let attachment = attachment.filter(|found| found.metadata.deletion_timestamp.is_none()).unwrap_or_default();
         let status = attachment.status.unwrap_or_default();
         if !status.attached {
@@ -246,17 +244,6 @@ impl Source {
     }
 }
 
-pub(super) fn storage_key(kind: &str, name: &str) -> ObjectKey {
-    ObjectKey { group: "storage.k8s.io".to_owned(), ..api::key(kind, "", name) }
-}
-
-pub(super) async fn find<T: DeserializeOwned>(conn: &Connection, key: &ObjectKey) -> Result<Option<T>, ApiError> {
-    match api::get(conn, key).await {
-        Err(ApiError::NotFound(_)) => Ok(None),
-        other => other.map(Some),
-    }
-}
-
 pub(super) async fn secrets(
     conn: &Connection,
     reference: Option<&SecretReference>,
@@ -264,7 +251,7 @@ pub(super) async fn secrets(
     let Some(SecretReference { name: Some(name), namespace: Some(namespace) }) = reference else {
         return Ok(BTreeMap::new());
     };
-    let secret: Secret = api::get(conn, &api::key("Secret", namespace, name)).await?;
+    let secret = objects::<Secret>(conn, namespace).get(name).await?;
     let entries = secret.data.into_iter().flatten().map(|(key, value)| match String::from_utf8(value.0) {
         Ok(text) => Ok((key, text)),
         Err(_) => Err(CsiError::BinarySecret { secret: format!("{namespace}/{name}"), key }),
@@ -280,7 +267,7 @@ fn account(pod: &Pod) -> &str {
 async fn tokens(conn: &Connection, pod: &Pod, requests: &[TokenRequest]) -> Result<String, CsiError> {
     let mut by_audience = BTreeMap::new();
     for TokenRequest { audience, expiration_seconds } in requests {
-        let request = api::pod::token_request(pod, audience, *expiration_seconds);
+        let request = token_request(pod, audience, *expiration_seconds);
         let call = conn.call(|channel| async { AccessClient::new(channel).request_token(request.clone()).await });
         let reply = call.await.map_err(|status| CsiError::Token(status.message().to_owned()))?.into_inner();
         let reply: Value = serde_json::from_slice(&reply.json).map_err(|error| CsiError::Token(error.to_string()))?;

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
+use trellis_model::note::Note;
 use trellis_proto::client::Connection;
 
 use super::gate::Gate;
-use crate::api::Note;
 use crate::csi::Csi;
 
 /// The node on which transfers run.

@@ -10,6 +10,7 @@ use k8s_openapi::api::core::v1::Pod;
 use rustix::mount::MountFlags;
 use serde_json::json;
 use tonic::Request;
+use trellis_model::note::Note;
 use trellis_model::storage::{self, node_path};
 use trellis_model::volume_move::{self, Move};
 use trellis_proto::api::node_trash_server::NodeTrash as _;
@@ -26,7 +27,6 @@ use super::local_copy::Plan;
 use super::trash::room::Replaced;
 use super::volume::Volume;
 use super::*;
-use crate::api::Note;
 use crate::departure;
 use crate::store::{Disposal, Owner, Removal, Staging, Store, TrashEntry, TrashRecord};
 

@@ -8,6 +8,8 @@ use serde_json::Value;
 use super::phrases::{OMITTED, is_known, keep_known};
 
 const LEVELS: [&str; 5] = ["ERROR", "WARN", "INFO", "DEBUG", "TRACE"];
+/// The log target of the agent's Events, and that of release 0.9.
+const EVENT_TARGETS: [&str; 2] = ["trellis_client::node::events", "trellis_api_client::events"];
 const HARMLESS_FIELDS: &str = "bytes cidr controller health id interface kind leader leads level liveness member members \
     name namespace node nodes object objects phase pod pods port revision running step term to took uid verb waiting";
 
@@ -40,7 +42,8 @@ fn is_in_source(path: &str) -> bool {
 
 fn header(time: &str, level: &str, target: &str) -> Option<String> {
     let time: Timestamp = time.parse().ok().filter(|_| LEVELS.contains(&level))?;
-    is_in_source(target.strip_prefix("trellis_")?).then(|| format!("{time:.6} {level} {target}:"))
+    let is_own = EVENT_TARGETS.contains(&target) || is_in_source(target.strip_prefix("trellis_")?);
+    is_own.then(|| format!("{time:.6} {level} {target}:"))
 }
 
 fn is_harmless(field: &str, value: &str) -> bool {
@@ -58,7 +61,7 @@ fn text_entry(line: &str) -> Option<String> {
     let (target, rest) = rest.split_once(": ")?;
     let mut parts = vec![header(time, level, target)?];
     // The agent ends the entry for an Event with these two fields.
-    if target == "trellis_api_client::events"
+    if EVENT_TARGETS.contains(&target)
         && let Some((message, fields)) = rest.rsplit_once(" object=")
         && let Some((object, reason)) = fields.split_once(" reason=")
         && is_harmless("object", object)

@@ -126,9 +126,11 @@ fn an_event_keeps_its_object_and_what_failed() {
         ("dial tcp x7:80: connect: connection refused", "connection refused"),
         ("0/3 nodes are available: 3 Insufficient cpu, 1 Insufficient x7.", "Insufficient cpu"),
     ] {
-        let line = format!("{TIME}  INFO trellis_api_client::events: {message} object=a/b reason=\"Unhealthy\"");
-        let line = allowed::file("node-agent.log", &line);
-        assert!(line.contains(kept) && !line.contains("x7"), "{line}");
+        for target in ["trellis_client::node::events", "trellis_api_client::events"] {
+            let line = format!("{TIME}  INFO {target}: {message} object=a/b reason=\"Unhealthy\"");
+            let line = allowed::file("node-agent.log", &line);
+            assert!(line.contains(kept) && !line.contains("x7"), "{line}");
+        }
     }
     assert_eq!(EVENT.of(&json!({"involvedObject": {"kind": "Pod"}}))["involvedObject"]["kind"], "Pod");
 }

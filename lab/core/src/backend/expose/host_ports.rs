@@ -235,7 +235,7 @@ fn apply_service(lab: &dyn Lifecycle, api: &Api, all: &[HostPort], namespace: &s
         }
         // `apply --prune` would take an object with this annotation for one of the user's.
         object["metadata"]["annotations"][LAST_APPLIED] = Value::Null;
-        api.wait(api.objects(kind, namespace).patch(name, &object))?;
+        api.patch(kind.name(), namespace, name, &object)?;
     }
     Ok(())
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::json;
-use trellis_client::{Api, Connection, object::Named};
+use trellis_client::{Api, Connection, Patch, PatchParams, object::Named};
 use trellis_model::{
     k8s_openapi::api::{core::v1::PersistentVolume, storage::v1::VolumeAttachment},
     storage::csi,
@@ -74,12 +74,14 @@ impl Attacher<'_> {
     async fn release(&self, attachment: &VolumeAttachment) -> Result<()> {
         let finalizer = objects::attacher_finalizer(DRIVER);
         let Some(patch) = objects::remove_finalizer(&attachment.metadata, &finalizer) else { return Ok(()) };
-        unless_outdated(self.attachments.patch(attachment.name(), &patch).await, "remove a finalizer").map(drop)
+        let patched = self.attachments.patch(attachment.name(), &PatchParams::default(), &Patch::Merge(patch)).await;
+        unless_outdated(patched, "remove a finalizer").map(drop)
     }
 
     async fn attach(&self, mut attachment: VolumeAttachment) -> Result<()> {
         if let Some(patch) = objects::add_finalizer(&attachment.metadata, &objects::attacher_finalizer(DRIVER)) {
-            let patched = self.attachments.patch(attachment.name(), &patch).await;
+            let patched =
+                self.attachments.patch(attachment.name(), &PatchParams::default(), &Patch::Merge(patch)).await;
             let Some(written) = unless_outdated(patched, "add a finalizer")? else { return Ok(()) };
             attachment = written.object;
         }
@@ -104,7 +106,8 @@ impl Attacher<'_> {
             }
         };
         let patch = objects::status_patch(&attachment.metadata, &status);
-        let patched = self.attachments.clone().subresource("status").patch(attachment.name(), &patch).await;
+        let patched =
+            self.attachments.patch_status(attachment.name(), &PatchParams::default(), &Patch::Merge(patch)).await;
         unless_outdated(patched, "update a VolumeAttachment").map(drop)
     }
 

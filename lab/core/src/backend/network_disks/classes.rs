@@ -74,10 +74,7 @@ pub(super) fn apply(api: &Api, topology: &Topology) -> Result<Vec<String>> {
     let storage = topology.storage;
     let plan = plan(&existing, storage, &topology.storage_classes);
     let annotate = |name: &str, annotations: Value| {
-        api.wait(
-            api.objects(Resource::StorageClass, "").patch(name, &json!({"metadata": {"annotations": annotations}})),
-        )
-        .map(drop)
+        api.patch("StorageClass", "", name, &json!({"metadata": {"annotations": annotations}}))
     };
     let mut lines = Vec::new();
     for name in &plan.classes {

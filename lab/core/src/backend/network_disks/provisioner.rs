@@ -1,14 +1,15 @@
 //! Creates a disk for each claim that asks for one, and deletes those of released volumes.
 
-use serde_json::json;
+use serde_json::{Value, json};
 use trellis_client::{
-    Api, Connection, Deletion, Write,
+    Api, Connection, DeleteParams, Patch, PatchParams, Preconditions, key_of,
     object::{Named, Parts, items},
 };
 use trellis_model::{
+    Resource,
     k8s_openapi::{
         api::{
-            core::v1::{CSIPersistentVolumeSource, Event, PersistentVolume, PersistentVolumeClaim},
+            core::v1::{CSIPersistentVolumeSource, PersistentVolume, PersistentVolumeClaim},
             storage::v1::StorageClass,
         },
         apimachinery::pkg::api::resource::Quantity,
@@ -117,8 +118,8 @@ impl Provisioner<'_> {
             "type": "Warning", "reason": "ProvisioningFailed", "message": message, "source": {"component": DRIVER},
             "count": 1, "firstTimestamp": now, "lastTimestamp": now,
         });
-        let events = Api::<Event>::namespaced(self.connection, claim.namespace()).timeout(API_TIMEOUT);
-        match events.write_json(Write::Create, &name, event.to_string().into()).await {
+        let events = Api::<Value>::dynamic(self.connection, key_of(Resource::Event, claim.namespace(), ""));
+        match events.timeout(API_TIMEOUT).create(&event).await {
             Ok(_) | Err(trellis_client::Error::AlreadyExists(_)) => Ok(()),
             Err(error) => Err(api_error("create an Event")(error)),
         }
@@ -137,11 +138,12 @@ impl Provisioner<'_> {
             return Ok(());
         }
         if let Some(patch) = objects::remove_finalizer(&volume.metadata, FINALIZER) {
-            unless_outdated(self.volumes.patch(volume.name(), &patch).await, "remove a finalizer")?;
+            let patched = self.volumes.patch(volume.name(), &PatchParams::default(), &Patch::Merge(patch)).await;
+            unless_outdated(patched, "remove a finalizer")?;
         }
         if !volume.is_deleted() {
-            let deletion = Deletion { uid: volume.uid().to_owned(), ..Deletion::default() };
-            unless_outdated(self.volumes.remove(volume.name(), &deletion).await, "delete a PersistentVolume")?;
+            let params = DeleteParams { preconditions: Preconditions::uid(volume.uid()), ..DeleteParams::default() };
+            unless_outdated(self.volumes.delete(volume.name(), &params).await, "delete a PersistentVolume")?;
             log(&format!("deleted {}", volume.name()));
         }
         Ok(())

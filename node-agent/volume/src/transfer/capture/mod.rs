@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::mpsc::Sender;
+use trellis_model::note::Note;
 use trellis_proto::api::captured_volume::State;
 use trellis_proto::api::{CaptureStatus, CapturedVolume, VolumeChunk};
 use trellis_proto::export::ExportReport;
@@ -27,7 +28,6 @@ use super::error::{TransferError, blocking};
 use super::gate::{Key, Lock};
 use super::local_copy::{Plan, until_space_is_needed};
 use super::volume::{User, Volume};
-use crate::api::Note;
 use crate::store::Contents;
 use crate::transfer::context::Context;
 

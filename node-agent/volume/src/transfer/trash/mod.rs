@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::PersistentVolume;
 use tonic::Status;
+use trellis_model::note::Note;
 use trellis_proto::api::volume_trash_client::VolumeTrashClient;
 use trellis_proto::api::{GetTrashPolicyRequest, TrashPolicy};
 use trellis_proto::client::Connection;
@@ -18,7 +19,6 @@ use trellis_proto::client::Connection;
 use super::context::Context;
 use super::error::{TransferError, blocking};
 use super::{archive, space};
-use crate::api::Note;
 use crate::store::{
     Disposal, Holder, Location, Removal, Store, StoreError, TRASH_CHANGED, TrashEntry, TrashReason, TrashRecord,
     TrashSize,

@@ -1,8 +1,8 @@
 //! Chooses which new Events are sent together, so that they share a network write and a round of replication.
 //!
 //! They travel in the connection's one stream of writes, in which each is accepted or refused on its own.
-use k8s_openapi::api::core::v1::Event;
 use std::collections::HashSet;
+use trellis_model::k8s_openapi::api::core::v1::Event;
 
 /// Takes up to `limit` of the oldest Events. A warning is its object's last in a batch: a member need not store
 /// concurrent writes in order, and `trellis why` orders an object's warnings by revision.

@@ -1,19 +1,19 @@
 //! Kubernetes Events: what people see in `describe`. Bounded and rate-limited: a crash loop on a
 //! thousand Pods must not fill the log of the control plane. Repetitions raise the count of their Event.
-use super::{ApiError, Note, create, event_batches, key, update};
+use super::{event_batches, objects};
+use crate::{Api, Connection, Error, PostParams, object::Named};
 use jiff::Timestamp;
-use k8s_openapi::{
-    api::core::v1::{Event, EventSource, ObjectReference, Pod},
-    apimachinery::pkg::apis::meta::v1::ObjectMeta,
-};
 use std::{
     collections::VecDeque,
     sync::{Arc, Weak},
     time::{Duration, Instant},
 };
 use tokio::sync::mpsc;
-use trellis_model::names::event_name;
-use trellis_proto::{api::ObjectKey, client::Connection};
+use trellis_model::k8s_openapi::{
+    api::core::v1::{Event, EventSource, ObjectReference, Pod},
+    apimachinery::pkg::apis::meta::v1::ObjectMeta,
+};
+use trellis_model::{conditions, names::event_name, note::Note};
 
 /// What tools select a node's Events by. `reportingComponent` names the program.
 const SOURCE: &str = "kubelet";
@@ -218,14 +218,14 @@ impl Writer {
         while let Some(Taken { time, about, mut note, .. }) = queue.recv().await {
             truncate(&mut note.message, MESSAGE_MAX_BYTES);
             let mut event = self.event(about, &note, time);
-            while let Err(error) = create(&self.conn, &key_of(&event), &event).await {
-                use ApiError::{AlreadyExists, Conflict, Invalid, Json, NotFound};
+            while let Err(error) = events_of(&self.conn, &event).create(&event).await {
+                use Error::{AlreadyExists, Conflict, Invalid, Json, NotFound};
                 if matches!(error, AlreadyExists(_) | Conflict(_) | Invalid(_) | Json(_) | NotFound(_)) {
                     break;
                 }
                 tokio::time::sleep(LOSS_RETRY).await;
                 // Events expire by this time.
-                event.last_timestamp = Some(crate::time(Timestamp::now()));
+                event.last_timestamp = Some(conditions::time(Timestamp::now()));
             }
             tokio::time::sleep(Duration::from_secs_f64(1.0 / RATE_PER_SEC)).await;
         }
@@ -256,7 +256,7 @@ impl Writer {
         );
         if let Some(known) = self.seen.touch(&id) {
             known.event.count = known.event.count.map(|count| count.saturating_add(1));
-            known.event.last_timestamp = Some(crate::time(time));
+            known.event.last_timestamp = Some(conditions::time(time));
             known.is_outdated = true;
             return None;
         }
@@ -300,12 +300,13 @@ impl Writer {
         }
         known.is_outdated = false;
         let event = &mut known.event;
-        if update(&self.conn, &key_of(event), event, "").await.is_ok() {
+        let events = events_of(&self.conn, event);
+        if events.replace(event.name(), &PostParams::default(), event).await.is_ok() {
             return;
         }
         // The Event has expired, or the control plane is of a release that does not let agents update Events.
         event.metadata.name = Some(name_of(&event.involved_object, Timestamp::now()));
-        if let Err(error) = create(&self.conn, &key_of(event), event).await {
+        if let Err(error) = events.create(event).await {
             tracing::debug!(%error, "cannot record the repetition of an Event");
         }
     }
@@ -322,8 +323,8 @@ impl Writer {
             reason: Some(note.reason.into()),
             message: Some(note.message.clone()),
             count: Some(1),
-            first_timestamp: Some(crate::time(now)),
-            last_timestamp: Some(crate::time(now)),
+            first_timestamp: Some(conditions::time(now)),
+            last_timestamp: Some(conditions::time(now)),
             source: Some(EventSource { component: Some(SOURCE.into()), host: Some(self.node.clone()) }),
             reporting_component: Some("trellis-node-agent".into()),
             reporting_instance: Some(self.node.clone()),
@@ -334,9 +335,9 @@ impl Writer {
 
 /// Returns the Event if it failed. It exists already if the reply to an earlier attempt was lost.
 async fn try_create(conn: &Connection, event: Event) -> Option<Event> {
-    let error = create(conn, &key_of(&event), &event).await.err()?;
+    let error = events_of(conn, &event).create(&event).await.err()?;
     tracing::debug!(%error, "cannot create an Event");
-    (!matches!(error, ApiError::AlreadyExists(_))).then_some(event)
+    (!matches!(error, Error::AlreadyExists(_))).then_some(event)
 }
 
 /// Moves the queued notes that are old enough to `due`, and returns the first that is not.
@@ -354,9 +355,8 @@ fn name_of(about: &ObjectReference, time: Timestamp) -> String {
     event_name(about.name.as_deref().unwrap_or_default(), &format!("{stamp:x}"))
 }
 
-fn key_of(event: &Event) -> ObjectKey {
-    let meta = &event.metadata;
-    key("Event", meta.namespace.as_deref().unwrap_or_default(), meta.name.as_deref().unwrap_or_default())
+fn events_of(conn: &Connection, event: &Event) -> Api<Event> {
+    objects(conn, event.namespace())
 }
 
 /// Returns when a note that was taken `at` is to be written.

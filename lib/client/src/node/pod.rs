@@ -1,11 +1,12 @@
-//! The calls that a node makes for each Pod, apart from its [`events`](crate::events).
-use crate::{ApiError, key, update};
-use k8s_openapi::api::core::v1::{Pod, ServiceAccountTokenProjection};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+//! The calls that a node makes for each Pod, apart from its Events.
+use super::objects;
+use crate::object::{Named, Parts};
+use crate::{Error, PostParams};
 use serde_json::{Value, json};
 use std::time::Duration;
 use tonic::{Code, Status};
-use trellis_client::object::{Named, Parts};
+use trellis_model::k8s_openapi::api::core::v1::{Pod, ServiceAccountTokenProjection};
+use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use trellis_model::service_account::{self, DEFAULT_TOKEN_SECONDS};
 use trellis_proto::api::{ServiceAccountTokenRequest, access_client::AccessClient};
 use trellis_proto::client::Connection;
@@ -14,11 +15,13 @@ const ACCOUNT_WAIT: Duration = Duration::from_secs(2);
 const FIRST_RETRY: Duration = Duration::from_millis(50);
 
 /// Stores the status of `pod` if its UID and resource version still match, and returns the whole stored Pod.
-pub async fn write_status(conn: &Connection, pod: &Pod) -> Result<Pod, ApiError> {
+pub async fn write_status(conn: &Connection, pod: &Pod) -> Result<Pod, Error> {
     let ObjectMeta { name, namespace, uid, resource_version, .. } = pod.metadata.clone();
-    let key = key("Pod", namespace.as_deref().unwrap_or_default(), name.as_deref().unwrap_or_default());
     let metadata = ObjectMeta { name, namespace, uid, resource_version, ..ObjectMeta::default() };
-    update(conn, &key, &Pod { metadata, spec: None, status: pod.status.clone() }, "status").await
+    let report = Pod { metadata, spec: None, status: pod.status.clone() };
+    let written =
+        objects::<Pod>(conn, pod.namespace()).replace_status(pod.name(), &PostParams::default(), &report).await?;
+    Ok(written.object)
 }
 
 /// For a token that is bound to `pod`. An empty audience means the API's.
