@@ -265,6 +265,7 @@ fn delete_request(key: ObjectKey, params: &DeleteParams) -> Result<DeleteRequest
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::Preconditions;
 
