@@ -17,7 +17,7 @@ const COMMON_FLAGS: &str = "--allow-missing-template-keys --as --as-group --as-u
 
 /// Commands, and the other flags that they or their subcommands have only in kubectl.
 const FLAGS: &[(&str, &str)] = &[
-    ("annotate label", "-A --all-namespaces --field-selector --local -o --output --resource-version"),
+    ("annotate label", "-A --all-namespaces --field-selector --local --resource-version"),
     ("api-resources", "--cached --sort-by --verbs"),
     (
         "apply",
@@ -42,7 +42,7 @@ const FLAGS: &[(&str, &str)] = &[
     ("drain", "--disable-eviction --skip-wait-for-delete-timeout"),
     ("edit", "-o --output --output-patch --subresource --windows-line-endings"),
     ("exec", "-f --filename --pod-running-timeout -q --quiet"),
-    ("explain rollout taint wait", "-o --output"),
+    ("explain wait", "-o --output"),
     ("expose run", "--override-type --overrides"),
     ("get", "--output-watch-events --raw --server-print --show-kind --subresource"),
     (

@@ -1,6 +1,5 @@
-//! A connection to the cluster of a context, and the calls that verbs make.
+//! A connection to the cluster of a context, and the reads that verbs make. They write through [`Session::api`].
 
-mod managed;
 mod writes;
 
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,8 +9,8 @@ use futures::TryStreamExt;
 use serde_json::Value;
 use tokio::sync::OnceCell;
 use tonic::Status;
-use trellis_client::{Api, Deleted, Detail, List, Typed};
-use trellis_proto::api::{self, GetRequest, TableRow, evictions_client::EvictionsClient};
+use trellis_client::{Api, Detail, List, Typed, Written};
+use trellis_proto::api::{self, GetRequest, TableRow};
 use trellis_proto::client::{Connection, ContextEndpoints, Contexts, Expiring};
 
 use crate::error::CliError;
@@ -19,8 +18,7 @@ use crate::global::Global;
 use crate::kinds::{Kind, Kinds, builtin};
 use crate::lab::Lab;
 pub use crate::object::{Row, identity};
-pub use managed::{Operation, PatchType, WriteOptions, default_manager};
-pub use trellis_client::{Change, Deletion, Write, Written};
+pub use trellis_client::Change;
 pub use writes::unless_changed;
 
 /// Which objects of a kind.
@@ -203,7 +201,7 @@ impl Session {
     }
 
     /// Makes a call, and keeps the context's certificate and endpoints current.
-    async fn run<T, E: Into<CliError>>(&self, call: impl Future<Output = Result<T, E>>) -> Result<T, CliError> {
+    pub async fn run<T, E: Into<CliError>>(&self, call: impl Future<Output = Result<T, E>>) -> Result<T, CliError> {
         let conn = self.conn()?;
         let (answer, ()) = tokio::join!(call, self.renew(conn));
         if answer.is_ok()
@@ -214,7 +212,18 @@ impl Session {
         answer.map_err(Into::into)
     }
 
-    fn api(&self, kind: Kind, namespace: &str) -> Result<Api<Value>, CliError> {
+    /// Like [`Session::run`] for a write, and prints the server's warnings.
+    pub async fn run_and_warn(
+        &self,
+        write: impl Future<Output = Result<Written, trellis_client::Error>>,
+    ) -> Result<Written, CliError> {
+        let written = self.run(write).await?;
+        warn(&written.warnings);
+        Ok(written)
+    }
+
+    /// The objects of a kind. Pass its calls to [`Session::run`].
+    pub fn api(&self, kind: Kind, namespace: &str) -> Result<Api<Value>, CliError> {
         Ok(Api::dynamic(self.conn()?, key(kind, Some(namespace), "")).consistency(self.consistency))
     }
 
@@ -321,18 +330,6 @@ impl Session {
             }
         }
         Ok(())
-    }
-
-    /// Deletes an object, without waiting until it is gone.
-    pub async fn remove(&self, kind: Kind, namespace: &str, name: &str, how: &Deletion) -> Result<Deleted, CliError> {
-        self.run(self.api(kind, namespace)?.remove(name, how)).await
-    }
-
-    /// Deletes a Pod if its PodDisruptionBudget allows it.
-    pub async fn evict(&self, namespace: &str, name: &str, how: &Deletion) -> Result<(), CliError> {
-        let request = how.request(key(Kind::POD, Some(namespace), name));
-        let conn = self.conn()?;
-        self.run(conn.call(|chan| async { EvictionsClient::new(chan).evict(request.clone()).await })).await.map(drop)
     }
 
     /// The namespace for calls about `kind`: None where it has none.

@@ -155,7 +155,8 @@ const MODES: &[Rule] = &[
     )
     .when("--all-namespaces"),
     Rule::warn(
-        "apply, create, create *, replace, expose, autoscale, run, patch, scale, set *, rollout history, auth whoami, version,
+        "apply, create, create *, replace, expose, autoscale, run, patch, scale, set *, label, annotate, taint,
+        rollout restart, rollout pause, rollout resume, rollout undo, rollout history, auth whoami, version,
         cluster members, cluster status, cluster settings, cluster settings *, cluster upgrade status,
         config get-contexts, config view, config kubeconfig",
         "--output=wide",

@@ -11,7 +11,7 @@ use super::write;
 use crate::error::CliError;
 use crate::manifest::{self, Manifest, Source};
 use crate::selector::{Selector, SelectorFlag};
-use crate::session::{Operation, Session, Write};
+use crate::session::Session;
 
 pub(crate) const EXAMPLES: &str = "Examples:
   trellis apply -f web.yaml
@@ -52,9 +52,9 @@ pub(crate) struct Args {
 impl Args {
     fn action(&self) -> write::Action {
         if !self.server_side {
-            return Write::Apply.into();
+            return write::Action::APPLY;
         }
-        let operation = Operation::ServerSideApply { force: self.force_conflicts };
+        let operation = write::Operation::ServerSideApply { force: self.force_conflicts };
         write::Action { operation, manager: "kubectl", done: Some("serverside-applied") }
     }
 }

@@ -1,13 +1,14 @@
 //! `cordon` and `uncordon`: whether a node takes new Pods.
 
 use serde_json::{Value, json};
+use trellis_client::Patch;
 
 use super::{DryRun, Failures, select_all};
 use crate::error::CliError;
 use crate::kinds::Kind;
 use crate::output;
 use crate::selector::SelectorFlag;
-use crate::session::{PatchType, Session, WriteOptions, identity};
+use crate::session::{Session, identity};
 use crate::target::Target;
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -64,7 +65,7 @@ pub(crate) async fn set(session: &Session, node: &Value, on: bool, dry_run: DryR
     }
     let value = if on { Value::Bool(true) } else { Value::Null };
     let patch = json!({"spec": {"unschedulable": value}});
-    let options = WriteOptions::new("kubectl", dry_run.is_on());
-    session.patch_as(Kind::NODE, ("", name), PatchType::Merge, &patch, options).await?;
+    let nodes = session.api(Kind::NODE, "")?;
+    session.run_and_warn(nodes.patch(name, &dry_run.patch_params("kubectl"), &Patch::Merge(patch))).await?;
     output::print(&format!("node/{name} {word}{}\n", dry_run.suffix()))
 }

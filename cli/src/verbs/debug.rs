@@ -5,12 +5,14 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use trellis_client::object::Named;
+use trellis_client::{Patch, PatchParams};
+use trellis_model::patch::Manager;
 
 use super::run::{follow, started, variables};
-use super::{exec, pod_of, typed, unless_changed};
+use super::{exec, pod_of, typed, unless_changed, write};
 use crate::error::CliError;
 use crate::kinds::Kind;
-use crate::session::{self, Session, Write, identity};
+use crate::session::{Session, identity};
 use crate::{duration, target};
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -105,22 +107,23 @@ pub(crate) async fn run(session: Session, args: Args) -> Result<(), CliError> {
     let generated = || trellis_model::names::generated_name("debugger-", RandomState::new().hash_one(0));
     let container = args.container.clone().unwrap_or_else(generated);
     let (namespace, name) = (pod.namespace(), pod.name());
+    let pods = session.api(Kind::POD, namespace)?;
     let pod = if let Some(copy_name) = &args.copy_to {
         let original = session.get(Kind::POD, namespace, name).await?;
         let copy = copy(&original, copy_name, &container, &args).map_err(CliError::Usage)?;
-        let written = session.write(Write::Create, Kind::POD, &copy, false).await?;
-        session::warn(&written.warnings);
-        written.object
+        session.run_and_warn(pods.create_with(&write::create_params(), &copy)).await?.object
     } else {
+        let params = PatchParams::apply(Manager::TRELLIS);
         unless_changed(async || {
             let current = session.get(Kind::POD, namespace, name).await?;
             if let Some(phase @ ("Succeeded" | "Failed")) = current["status"]["phase"].as_str() {
                 return Err(CliError::Local(format!("pod {name:?} has finished ({phase}); debug it with --copy-to")));
             }
-            let patch = addition(&current, &container, &args).map_err(CliError::Usage)?;
-            session.patch_subresource(Kind::POD, (namespace, name), "ephemeralcontainers", &patch, false).await
+            let patch = Patch::Merge(addition(&current, &container, &args).map_err(CliError::Usage)?);
+            session.run_and_warn(pods.patch_subresource("ephemeralcontainers", name, &params, &patch)).await
         })
         .await?
+        .object
     };
     if args.container.is_none() && !args.quiet {
         eprintln!("Defaulting debug container name to {container}.");

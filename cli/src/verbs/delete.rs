@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tokio::time::Instant;
+use trellis_client::{DeleteParams, PropagationPolicy};
 
 use super::choice::Choice;
 use super::until::{self, Awaited};
@@ -14,7 +15,7 @@ use crate::kinds::Kind;
 use crate::manifest::{self, Loaded, Source, Validate};
 use crate::output;
 use crate::selector::{SelectorFlag, query_text};
-use crate::session::{Deletion, Query, Session, identity};
+use crate::session::{Query, Session, identity};
 
 pub(crate) const EXAMPLES: &str = "Examples:
   trellis delete pod web-1
@@ -113,7 +114,8 @@ pub(crate) async fn run(session: Session, args: Args) -> Result<(), CliError> {
     }
     let mut leaving = Vec::new();
     for (kind, namespace, name) in victims {
-        match session.remove(kind, &namespace, &name, &how).await {
+        let api = session.api(kind, &namespace)?;
+        match session.run(api.delete(&name, &how)).await {
             Ok(deleted) => {
                 output::print(&args.report(kind, &namespace, &name))?;
                 if !deleted.is_gone && !args.dry_run.is_on() {
@@ -137,7 +139,7 @@ pub(crate) async fn run(session: Session, args: Args) -> Result<(), CliError> {
     failures.end()
 }
 
-fn deletion(args: &Args) -> Result<Deletion, CliError> {
+fn deletion(args: &Args) -> Result<DeleteParams, CliError> {
     if args.force && (args.now || args.grace_period.is_some_and(|g| g > 0)) {
         return Err(CliError::Usage("--force cannot be used with a grace period greater than 0".into()));
     }
@@ -153,13 +155,13 @@ fn deletion(args: &Args) -> Result<Deletion, CliError> {
             "Warning: Immediate deletion does not wait for confirmation that the running resource has been terminated. The resource may continue to run on the cluster indefinitely."
         );
     }
-    Ok(Deletion {
-        grace_period_seconds: grace,
-        orphan: args.cascade == "orphan",
-        foreground: args.cascade == "foreground",
-        dry_run: args.dry_run.is_on(),
-        uid: String::new(),
-    })
+    let propagation_policy = match args.cascade.as_str() {
+        "orphan" => PropagationPolicy::Orphan,
+        "foreground" => PropagationPolicy::Foreground,
+        _ => PropagationPolicy::Background,
+    };
+    let dry_run = args.dry_run.is_on();
+    Ok(DeleteParams { grace_period_seconds: grace, propagation_policy, dry_run, ..DeleteParams::default() })
 }
 
 /// Kind, namespace and name.

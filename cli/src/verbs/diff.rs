@@ -4,16 +4,17 @@ use std::path::Path;
 use std::{env, fs};
 
 use serde_json::{Value, json};
+use trellis_client::{Patch, PatchParams};
 use trellis_model::apply::LAST_APPLIED;
 
 use super::Failures;
-use super::write::gives_up;
+use super::write::{Action, gives_up};
 use crate::error::{CliError, about};
 use crate::kinds::Kind;
 use crate::manifest::{self, Loaded, Source, Validate};
 use crate::output::{self, Format};
 use crate::platform;
-use crate::session::{self, Session, Write, identity};
+use crate::session::{Session, identity};
 
 pub(crate) const EXAMPLES: &str = "Examples:
   trellis diff -f web.yaml                       # exits with 1 if there are differences
@@ -79,8 +80,9 @@ async fn compared(session: Session, args: Args) -> Result<(), CliError> {
 async fn versions(session: &Session, kind: Kind, manifest: &Value) -> Result<(Option<Value>, Value), CliError> {
     let (namespace, name) = identity(manifest);
     let now = session.get_opt(kind, namespace, name).await?;
-    let then = session.write(Write::Apply, kind, manifest, true).await?;
-    session::warn(&then.warnings);
+    let params = PatchParams::apply(Action::APPLY.manager).dry_run();
+    let api = session.api(kind, namespace)?;
+    let then = session.run_and_warn(api.patch(name, &params, &Patch::ClientSideApply(manifest))).await?;
     Ok((now, then.object))
 }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use trellis_client::k8s_openapi::api::core::v1::Pod;
 use trellis_client::object::{Named, Parts, items};
+use trellis_client::{DeleteParams, Preconditions};
 use trellis_model::resources::is_finished;
 
 use super::until::{self, Awaited};
@@ -17,7 +18,7 @@ use crate::error::CliError;
 use crate::kinds::Kind;
 use crate::output;
 use crate::selector::{SelectorFlag, query_text};
-use crate::session::{Deletion, Query, Session, identity};
+use crate::session::{Query, Session, identity};
 
 pub(crate) const EXAMPLES: &str = "Examples:
   trellis drain n1
@@ -184,11 +185,13 @@ async fn evict_all(
         for pod in std::mem::take(&mut pending) {
             let (namespace, name, uid) = (pod.namespace(), pod.name(), pod.uid());
             let (grace_period_seconds, dry_run) = (Some(args.grace_period).filter(|g| *g >= 0), args.dry_run.is_on());
-            let how = Deletion { grace_period_seconds, uid: uid.to_owned(), dry_run, ..Deletion::default() };
+            let preconditions = Preconditions::uid(uid);
+            let how = DeleteParams { grace_period_seconds, preconditions, dry_run, ..DeleteParams::default() };
             if first {
                 output::print(&format!("evicting pod {namespace}/{name}{}\n", args.dry_run.suffix()))?;
             }
-            match session.evict(namespace, name, &how).await {
+            let api = session.api(Kind::POD, namespace)?;
+            match session.run(api.evict(name, &how)).await {
                 Ok(()) => leaving.push(Awaited::new(Kind::POD, namespace, name, uid)),
                 Err(e) if e.is_disruption_budget() => {
                     if first {

@@ -5,18 +5,20 @@ use std::{env, fs, io};
 
 use serde_json::Value;
 use tonic::Status;
+use trellis_client::PatchParams;
 use trellis_model::apply::{remove_server_fields, without_nulls};
 use trellis_model::patch::{merge_diff, strategic_diff};
 use trellis_model::schema::Schema;
 use trellis_proto::client::request_id;
 
 use super::choice::named_targets;
+use super::patch::PatchType;
 use super::{Failures, select, unless_changed, write};
 use crate::error::CliError;
 use crate::kinds::{Kind, builtin};
 use crate::manifest::{Source, Validate};
 use crate::output::{self, Format};
-use crate::session::{PatchType, Session, WriteOptions, identity};
+use crate::session::{Session, identity};
 use crate::{platform, yaml};
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -157,8 +159,9 @@ async fn save(session: &Session, kind: Kind, mut versions: Versions, args: &Args
         write::save_config(&mut versions.edited);
     }
     let (patch_type, patch) = diff(kind, &versions.original, &versions.edited)?;
-    let options = WriteOptions { validate: args.validate, ..WriteOptions::new("kubectl-edit", false) };
+    let params = PatchParams::apply("kubectl-edit").validation(args.validate.into());
     let (namespace, name) = identity(&versions.original);
+    let api = session.api(kind, namespace)?;
     let saved = unless_changed(async || {
         let now = session.get(kind, namespace, name).await?;
         if conflicts(kind, &versions, &now)? {
@@ -169,7 +172,7 @@ async fn save(session: &Session, kind: Kind, mut versions: Versions, args: &Args
         if patch["metadata"]["resourceVersion"].is_null() {
             patch["metadata"]["resourceVersion"] = now["metadata"]["resourceVersion"].clone();
         }
-        session.patch_as(kind, (namespace, name), patch_type, &patch, options).await
+        session.run_and_warn(api.patch(name, &params, &patch_type.patch(patch))).await
     });
     saved.await.map(drop)
 }

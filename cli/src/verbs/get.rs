@@ -54,8 +54,8 @@ pub(crate) struct Args {
     /// Watch for changes without listing first
     #[arg(long)]
     watch_only: bool,
-    /// Output format; also jsonpath=TEMPLATE or custom-columns=HEADER:FIELD,…
-    #[arg(short, long, value_parser = OutputParser)]
+    /// Output format; also jsonpath=TEMPLATE, jsonpath-file=FILE or custom-columns=HEADER:FIELD,…
+    #[arg(short, long, value_parser = OutputParser::Read)]
     output: Option<Output>,
     /// Do not print headers
     #[arg(long)]
@@ -149,7 +149,7 @@ pub(crate) async fn run(mut session: Session, args: Args) -> Result<(), CliError
     let single = targets.len() == 1 && targets[0].name.is_some();
     let objects = |found: Vec<(Kind, Row)>| found.into_iter().map(|(_, row)| row.object).collect::<Vec<_>>();
     match &args.output {
-        Some(Output::As(Format::Json | Format::Yaml) | Output::Found(_)) if single && found.is_empty() => {}
+        Some(chosen) if chosen.shows_objects() && single && found.is_empty() => {}
         Some(Output::As(format @ (Format::Json | Format::Yaml))) => {
             output::print(&output::whole(*format, objects(found), single))?;
         }

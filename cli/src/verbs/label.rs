@@ -1,14 +1,16 @@
 //! `label` and `annotate`.
 
 use serde_json::{Map, Value, json};
+use trellis_client::Patch;
 
 use super::choice::Choice;
+use super::printer::Printer;
 use super::{DryRun, Failures, select};
 use crate::error::CliError;
 use crate::manifest::Source;
-use crate::output;
+use crate::output::{self, Output, OutputParser};
 use crate::selector::SelectorFlag;
-use crate::session::{PatchType, Session, WriteOptions, identity};
+use crate::session::{Session, identity};
 use crate::target;
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -51,6 +53,9 @@ pub(crate) struct Args {
     /// Check the request without persisting it
     #[arg(long, value_enum, default_value = "none", num_args = 0..=1, require_equals = true, default_missing_value = "client")]
     dry_run: DryRun,
+    /// Print the objects in this format; also jsonpath=TEMPLATE or jsonpath-file=FILE
+    #[arg(short, long, value_parser = OutputParser::Write, conflicts_with = "list")]
+    output: Option<Output>,
 }
 
 fn changes(words: &[String]) -> Result<Map<String, Value>, CliError> {
@@ -88,8 +93,8 @@ pub(crate) async fn run(session: Session, args: Args, field: Field) -> Result<()
     if changes.is_empty() && !args.list {
         return Err(CliError::Usage(format!("at least one {one} update is required")));
     }
-    let manager = format!("kubectl-{verb}");
-    let options = WriteOptions::new(&manager, args.dry_run.is_on());
+    let params = args.dry_run.patch_params(&format!("kubectl-{verb}"));
+    let mut printer = Printer::new(args.output.as_ref(), args.dry_run);
     let mut failures = Failures::of(&unusable);
     for (kind, object) in select(&session, &targets, args.selector.as_ref(), &mut failures).await? {
         let now = &object["metadata"][name];
@@ -109,20 +114,22 @@ pub(crate) async fn run(session: Session, args: Args, field: Field) -> Result<()
             Some(old) => old == v,
             None => v.is_null(),
         });
-        let id = output::name_of(kind, &object);
         if same {
-            output::print(&format!("{id} not {done}\n"))?;
+            printer.add(kind, object, &format!("not {done}"))?;
             continue;
         }
         let patch = json!({"metadata": {name: changes}});
-        let patched = session.patch_as(kind, identity(&object), PatchType::Merge, &patch, options).await;
-        if failures.take(patched)?.is_some() {
+        let (namespace, object_name) = identity(&object);
+        let api = session.api(kind, namespace)?;
+        let patched = session.run_and_warn(api.patch(object_name, &params, &Patch::Merge(patch))).await;
+        if let Some(written) = failures.take(patched)? {
             let word = match (field, changes.values().all(Value::is_null)) {
                 (Field::Labels, true) => "unlabeled",
                 _ => done,
             };
-            output::print(&format!("{id} {word}{}\n", args.dry_run.suffix()))?;
+            printer.add(kind, written.object, word)?;
         }
     }
+    printer.end()?;
     failures.end()
 }

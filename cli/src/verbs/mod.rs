@@ -35,6 +35,7 @@ pub mod net;
 pub mod node;
 pub mod patch;
 pub mod port_forward;
+mod printer;
 pub mod replace;
 pub mod rollout;
 pub mod run;
@@ -53,6 +54,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tokio::time::Instant;
+use trellis_client::PatchParams;
 use trellis_client::k8s_openapi::api::{core::v1::Pod, core::v1::Service, discovery::v1::EndpointSlice};
 use trellis_client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use trellis_client::object::{Named, Parts, text};
@@ -233,6 +235,11 @@ pub enum DryRun {
 impl DryRun {
     fn is_on(self) -> bool {
         self != DryRun::None
+    }
+
+    /// Verbs use kubectl's names of field managers, so that both clients count as the same writer.
+    fn patch_params(self, manager: &str) -> PatchParams {
+        PatchParams { dry_run: self.is_on(), field_manager: Some(manager.to_owned()), ..PatchParams::default() }
     }
 
     fn suffix(self) -> &'static str {

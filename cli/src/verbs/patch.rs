@@ -1,15 +1,19 @@
 //! `patch`: changes some fields of objects.
 
 use serde_json::Value;
-use trellis_proto::api::ApplyOutcome;
+use trellis_client::{ApplyOutcome, Patch};
+use trellis_model::merge::rfc7386;
+use trellis_model::patch::{PatchError, json_patch, strategic_merge};
+use trellis_model::schema::Schema;
 
 use super::choice::named_targets;
-use super::write::Printer;
+use super::printer::Printer;
 use super::{DryRun, Failures, select};
 use crate::error::CliError;
+use crate::kinds::{Kind, builtin};
 use crate::manifest::Source;
-use crate::output::Format;
-use crate::session::{PatchType, Session, WriteOptions, identity};
+use crate::output::{Output, OutputParser};
+use crate::session::{Session, identity};
 use crate::yaml;
 
 pub(crate) const EXAMPLES: &str = r#"Examples:
@@ -40,9 +44,45 @@ pub(crate) struct Args {
     /// Check the request without persisting it
     #[arg(long, value_enum, default_value = "none", num_args = 0..=1, require_equals = true, default_missing_value = "client")]
     dry_run: DryRun,
-    /// Print the objects in this format
-    #[arg(short, long, value_enum)]
-    output: Option<Format>,
+    /// Print the objects in this format; also jsonpath=TEMPLATE or jsonpath-file=FILE
+    #[arg(short, long, value_parser = OutputParser::Write)]
+    output: Option<Output>,
+}
+
+/// The format of a patch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(super) enum PatchType {
+    /// Strategic merge patch: list items are matched by name
+    Strategic,
+    /// JSON merge patch (RFC 7386): lists are replaced
+    Merge,
+    /// JSON patch (RFC 6902): a list of operations
+    Json,
+}
+
+impl PatchType {
+    pub(super) fn patch(self, body: Value) -> Patch<Value> {
+        match self {
+            Self::Strategic => Patch::Strategic(body),
+            Self::Merge => Patch::Merge(body),
+            Self::Json => Patch::Json(body),
+        }
+    }
+
+    /// Patches a copy of the object here, with the server's code.
+    pub(super) fn apply(self, kind: Kind, object: &Value, patch: &Value) -> Result<Value, PatchError> {
+        let mut patched = object.clone();
+        match (self, builtin::resource(kind)) {
+            (Self::Json, _) => json_patch(&mut patched, patch)?,
+            (Self::Merge, _) => rfc7386(&mut patched, patch),
+            (Self::Strategic, Some(resource)) => strategic_merge(Schema::builtin(resource), &mut patched, patch)?,
+            (Self::Strategic, None) => {
+                let why = "custom resources do not support strategic merge patches; use a merge or JSON patch";
+                return Err(PatchError::Malformed(why.to_owned()));
+            }
+        }
+        Ok(patched)
+    }
 }
 
 /// Sends the patch for one object after the other.
@@ -55,13 +95,14 @@ pub(crate) async fn run(session: Session, args: Args) -> Result<(), CliError> {
             crate::manifest::read_file(file.as_ref())?.text
         }
     };
-    let patch = parse(&text, args.patch_type)?;
-    let options =
-        WriteOptions { subresource: &args.subresource, ..WriteOptions::new("kubectl-patch", args.dry_run.is_on()) };
+    let patch = args.patch_type.patch(parse(&text, args.patch_type)?);
+    let params = args.dry_run.patch_params("kubectl-patch");
     let mut failures = Failures::of(&unusable);
-    let mut printer = Printer::new(args.output, args.dry_run);
+    let mut printer = Printer::new(args.output.as_ref(), args.dry_run);
     for (kind, object) in select(&session, &targets, None, &mut failures).await? {
-        let written = session.patch_as(kind, identity(&object), args.patch_type, &patch, options).await;
+        let (namespace, name) = identity(&object);
+        let api = session.api(kind, namespace)?;
+        let written = session.run_and_warn(api.patch_subresource(&args.subresource, name, &params, &patch)).await;
         if let Some(written) = failures.take(written)? {
             let note = if written.outcome == ApplyOutcome::Unchanged { " (no change)" } else { "" };
             printer.add_with_note(kind, written.object, "patched", note)?;

@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
+use trellis_client::{DeleteParams, PostParams};
 
 use super::until::{self, Awaited};
 use super::write;
 use crate::error::CliError;
 use crate::manifest::{self, Manifest, Source};
-use crate::session::{Deletion, Session, Write, default_manager, identity};
+use crate::session::{Session, identity};
 use crate::{duration, output};
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -40,30 +41,32 @@ pub(crate) async fn run(session: Session, args: Args) -> Result<(), CliError> {
     }
     let mut loaded = manifest::load("replace", &args.source, &session, args.options.validate).await?;
     if !args.force {
-        return write::all(&session, loaded, Write::Replace.into(), &args.options).await;
+        return write::all(&session, loaded, write::Action::REPLACE, &args.options).await;
     }
+    let trial = PostParams { dry_run: true, ..write::create_params() };
     for m in &mut loaded.manifests {
         if let Some(metadata) = m.object["metadata"].as_object_mut() {
             metadata.retain(|field, _| !matches!(field.as_str(), "resourceVersion" | "uid"));
         }
+        let api = session.api(m.kind, identity(&m.object).0)?;
         // Delete nothing if the replacement would be refused. AlreadyExists and an exceeded quota are expected while
         // the old object is there.
-        match session.write(Write::Create, m.kind, &m.object, true).await {
+        match session.run(api.create_with(&trial, &m.object)).await {
             Err(e) if e.is_invalid() || e.is_unreachable() || e.is_forbidden_regardless_of_quota() => return Err(e),
             _ => {}
         }
     }
     delete(&session, &loaded.manifests, &args).await?;
-    write::all(&session, loaded, write::Action::create(default_manager(Write::Replace), "replaced"), &args.options)
-        .await
+    write::all(&session, loaded, write::Action::create(write::Action::REPLACE.manager, "replaced"), &args.options).await
 }
 
 async fn delete(session: &Session, manifests: &[Manifest], args: &Args) -> Result<(), CliError> {
-    let how = Deletion { grace_period_seconds: args.grace_period.filter(|g| *g >= 0), ..Deletion::default() };
+    let how = DeleteParams { grace_period_seconds: args.grace_period.filter(|g| *g >= 0), ..DeleteParams::default() };
     let mut leaving = Vec::new();
     for m in manifests {
         let (namespace, name) = identity(&m.object);
-        match session.remove(m.kind, namespace, name, &how).await {
+        let api = session.api(m.kind, namespace)?;
+        match session.run(api.delete(name, &how)).await {
             Ok(deleted) => {
                 if args.options.output.is_none() {
                     output::print(&format!("{} {name:?} deleted\n", m.kind.qualified_singular()))?;

@@ -7,6 +7,7 @@ use tokio::time::Instant;
 use tonic::Code;
 use trellis_client::k8s_openapi::api::core::v1::Pod;
 use trellis_client::object::{Named, Parts, text};
+use trellis_client::{DeleteParams, Preconditions};
 use trellis_model::conditions;
 use trellis_proto::api::ExecStart;
 
@@ -16,7 +17,7 @@ use super::{attach, container, exec, logs, typed, write};
 use crate::error::CliError;
 use crate::kinds::Kind;
 use crate::manifest::Loaded;
-use crate::session::{self, Deletion, Session, identity};
+use crate::session::{self, Session, identity};
 use crate::{duration, yaml};
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -135,10 +136,11 @@ pub(crate) async fn run(session: Session, args: Args) -> Result<(), CliError> {
         _ = tokio::signal::ctrl_c() => Err(CliError::Exit(130)),
     };
     for (kind, object) in created.iter().rev().filter(|_| args.rm) {
-        let uid = object["metadata"]["uid"].as_str().unwrap_or_default().to_owned();
-        let how = Deletion { grace_period_seconds: Some(1), uid, ..Deletion::default() };
+        let preconditions = Preconditions::uid(object["metadata"]["uid"].as_str().unwrap_or_default());
+        let how = DeleteParams { grace_period_seconds: Some(1), preconditions, ..DeleteParams::default() };
         let (namespace, name) = identity(object);
-        match session.remove(*kind, namespace, name, &how).await {
+        let api = session.api(*kind, namespace)?;
+        match session.run(api.delete(name, &how)).await {
             Err(e) if !e.is_not_found() => return Err(e),
             _ if args.quiet => {}
             _ => eprintln!("{} {name:?} deleted", kind.qualified_singular()),

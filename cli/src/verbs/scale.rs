@@ -1,17 +1,18 @@
 //! `scale`: the number of replicas.
 
 use serde_json::{Value, json};
+use trellis_client::Patch;
 use trellis_model::merge::rfc7386;
 
 use super::choice::Choice;
-use super::write::Printer;
+use super::printer::Printer;
 use super::{DryRun, Failures, select, unless_changed};
 use crate::error::CliError;
 use crate::kinds::Kind;
 use crate::manifest::Source;
-use crate::output::Format;
+use crate::output::{Output, OutputParser};
 use crate::selector::SelectorFlag;
-use crate::session::{PatchType, Session, WriteOptions, identity};
+use crate::session::{Session, identity};
 
 pub(crate) const EXAMPLES: &str = "Examples:
   trellis scale deploy/web --replicas=5
@@ -42,9 +43,9 @@ pub(crate) struct Args {
     /// Check the request without persisting it
     #[arg(long, value_enum, default_value = "none", num_args = 0..=1, require_equals = true, default_missing_value = "client")]
     dry_run: DryRun,
-    /// Print the objects in this format
-    #[arg(short, long, value_enum)]
-    output: Option<Format>,
+    /// Print the objects in this format; also jsonpath=TEMPLATE or jsonpath-file=FILE
+    #[arg(short, long, value_parser = OutputParser::Write)]
+    output: Option<Output>,
 }
 
 /// Sets the number of replicas.
@@ -63,7 +64,7 @@ pub(crate) async fn run(session: Session, args: Args) -> Result<(), CliError> {
     if found.is_empty() && failures.count == 0 {
         return Err(CliError::Local("no objects passed to scale".into()));
     }
-    let mut printer = Printer::new(args.output, args.dry_run);
+    let mut printer = Printer::new(args.output.as_ref(), args.dry_run);
     for (kind, object) in found {
         if let Some(scaled) = failures.take(one(&session, kind, object, &args).await)? {
             printer.add(kind, scaled, "scaled")?;
@@ -76,16 +77,17 @@ pub(crate) async fn run(session: Session, args: Args) -> Result<(), CliError> {
 /// Scales an object through its subresource, and returns it with the new number.
 async fn one(session: &Session, kind: Kind, mut object: Value, args: &Args) -> Result<Value, CliError> {
     let (namespace, name) = identity(&object);
-    let options = WriteOptions { subresource: "scale", ..WriteOptions::new("kubectl", args.dry_run.is_on()) };
+    let params = args.dry_run.patch_params("kubectl");
+    let api = session.api(kind, namespace)?;
     unless_changed(async || {
         let patch = match args.current_replicas {
             None => json!({"spec": {"replicas": args.replicas}}),
             Some(expected) => if_still(kind, &session.get(kind, namespace, name).await?, expected, args.replicas)?,
         };
-        session.patch_as(kind, (namespace, name), PatchType::Merge, &patch, options).await
+        session.run_and_warn(api.patch_subresource("scale", name, &params, &Patch::Merge(patch))).await
     })
     .await?;
-    if matches!(args.output, Some(Format::Json | Format::Yaml)) && !options.dry_run {
+    if args.output.as_ref().is_some_and(Output::shows_objects) && !params.dry_run {
         return session.get(kind, namespace, name).await;
     }
     let change = kind.replicas_path().into_iter().rfold(json!(args.replicas), |inner, field| json!({field: inner}));

@@ -1,14 +1,16 @@
 //! `taint`: add, change and remove taints of nodes.
 
 use serde_json::{Value, json};
+use trellis_client::{Patch, Written};
 
 use super::choice::Choice;
+use super::printer::Printer;
 use super::{DryRun, Failures, select, unless_changed};
 use crate::error::CliError;
 use crate::kinds::Kind;
-use crate::output;
+use crate::output::{Output, OutputParser};
 use crate::selector::SelectorFlag;
-use crate::session::{PatchType, Session, WriteOptions, identity};
+use crate::session::{Session, identity};
 use crate::target;
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -34,6 +36,9 @@ pub(crate) struct Args {
     /// Check the request without persisting it
     #[arg(long, value_enum, default_value = "none", num_args = 0..=1, require_equals = true, default_missing_value = "client")]
     dry_run: DryRun,
+    /// Print the objects in this format; also jsonpath=TEMPLATE or jsonpath-file=FILE
+    #[arg(short, long, value_parser = OutputParser::Write)]
+    output: Option<Output>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -109,10 +114,16 @@ pub(crate) async fn run(session: Session, args: Args) -> Result<(), CliError> {
         return Err(CliError::Usage("at least one taint update is required".into()));
     }
     let edits: Vec<Edit> = changes.iter().map(|c| edit(c)).collect::<Result<_, _>>()?;
+    let only_removes = edits.iter().all(|e| matches!(e, Edit::Remove { .. }));
+    let done = if only_removes { "untainted" } else { "tainted" };
+    let mut printer = Printer::new(args.output.as_ref(), args.dry_run);
     let mut failures = Failures::new();
     for (_, node) in select(&session, &targets, args.selector.as_ref(), &mut failures).await? {
-        failures.take(one(&session, identity(&node).1, &edits, &args).await)?;
+        if let Some(written) = failures.take(one(&session, identity(&node).1, &edits, &args).await)? {
+            printer.add(Kind::NODE, written.object, done)?;
+        }
     }
+    printer.end()?;
     failures.end()
 }
 
@@ -126,8 +137,9 @@ fn taint_words(args: &[String]) -> Vec<String> {
         .collect()
 }
 
-async fn one(session: &Session, name: &str, edits: &[Edit], args: &Args) -> Result<(), CliError> {
-    let removed = edits.iter().all(|e| matches!(e, Edit::Remove { .. }));
+async fn one(session: &Session, name: &str, edits: &[Edit], args: &Args) -> Result<Written, CliError> {
+    let params = args.dry_run.patch_params("kubectl-taint");
+    let nodes = session.api(Kind::NODE, "")?;
     unless_changed(async || {
         let node = session.get(Kind::NODE, "", name).await?;
         let before = node["spec"]["taints"].as_array().cloned().unwrap_or_default();
@@ -138,12 +150,9 @@ async fn one(session: &Session, name: &str, edits: &[Edit], args: &Args) -> Resu
             "metadata": {"resourceVersion": node["metadata"]["resourceVersion"]},
             "spec": {"taints": if after.is_empty() { Value::Null } else { Value::Array(after) }},
         });
-        let options = WriteOptions::new("kubectl-taint", args.dry_run.is_on());
-        session.patch_as(Kind::NODE, ("", name), PatchType::Merge, &patch, options).await
+        session.run_and_warn(nodes.patch(name, &params, &Patch::Merge(patch))).await
     })
-    .await?;
-    let word = if removed { "untainted" } else { "tainted" };
-    output::print(&format!("node/{name} {word}{}\n", args.dry_run.suffix()))
+    .await
 }
 
 #[cfg(test)]

@@ -4,16 +4,17 @@ use std::collections::HashSet;
 
 use futures::StreamExt;
 use serde_json::{Value, json};
+use trellis_client::{ApplyOutcome, Patch, PatchParams, PostParams, Written};
 use trellis_model::apply::{LAST_APPLIED, annotation_text};
 use trellis_model::merge::rfc7386;
-use trellis_proto::api::ApplyOutcome;
 
+use super::printer::{Printer, TemplateInput};
 use super::{DryRun, Failures};
 use crate::error::CliError;
 use crate::kinds::Kind;
 use crate::manifest::{self, Loaded, Manifest, Validate};
-use crate::output::{self, Format};
-use crate::session::{self, Operation, Session, Write, WriteOptions, Written, default_manager, identity};
+use crate::output::{Output, OutputParser};
+use crate::session::{self, Session, identity};
 
 /// Writes in flight at once. The server commits concurrent writes in one batch.
 const WINDOW: usize = 64;
@@ -29,15 +30,24 @@ pub(crate) struct Options {
     /// Check the request without persisting it
     #[arg(long, global = true, value_enum, default_value = "none", num_args = 0..=1, require_equals = true, default_missing_value = "client")]
     pub dry_run: DryRun,
-    /// Print the objects in this format
-    #[arg(short, long, global = true, value_enum)]
-    pub output: Option<Format>,
+    /// Print the objects in this format; also jsonpath=TEMPLATE or jsonpath-file=FILE
+    #[arg(short, long, global = true, value_parser = OutputParser::Write)]
+    pub output: Option<Output>,
     /// Record each object as the last applied manifest, for a later apply
     #[arg(long, global = true)]
     save_config: bool,
     /// Name of the owner of the fields that are set [default: kubectl's for this command]
     #[arg(long, global = true, value_name = "NAME")]
     field_manager: Option<String>,
+}
+
+/// How a manifest is written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Operation {
+    Create,
+    Replace,
+    ClientSideApply,
+    ServerSideApply { force: bool },
 }
 
 /// What a verb does with each manifest.
@@ -51,25 +61,32 @@ pub(crate) struct Action {
 }
 
 impl Action {
+    pub(crate) const CREATE: Self = Self::create("kubectl-create", "created");
+    pub(crate) const REPLACE: Self =
+        Self { operation: Operation::Replace, manager: "kubectl-replace", done: Some("replaced") };
+    pub(crate) const APPLY: Self =
+        Self { operation: Operation::ClientSideApply, manager: "kubectl-client-side-apply", done: None };
+
     pub(crate) const fn create(manager: &'static str, done: &'static str) -> Self {
-        Self { operation: Operation::Whole(Write::Create), manager, done: Some(done) }
+        Self { operation: Operation::Create, manager, done: Some(done) }
     }
 
     /// `create --dry-run=client` only prints, so that its output can be piped into `apply` any number of times.
     fn is_local(self, options: &Options) -> bool {
-        self.operation == Operation::Whole(Write::Create) && options.dry_run == DryRun::Client
+        self.operation == Operation::Create && options.dry_run == DryRun::Client
+    }
+
+    fn template_input(self) -> TemplateInput {
+        match self.operation {
+            Operation::Create | Operation::Replace => TemplateInput::EachObject,
+            Operation::ClientSideApply | Operation::ServerSideApply { .. } => TemplateInput::List,
+        }
     }
 }
 
-impl From<Write> for Action {
-    fn from(write: Write) -> Self {
-        let done = match write {
-            Write::Create => Some("created"),
-            Write::Replace => Some("replaced"),
-            Write::Apply => None,
-        };
-        Self { operation: Operation::Whole(write), manager: default_manager(write), done }
-    }
+/// Names the field manager of `create`, for other verbs that create an object.
+pub(crate) fn create_params() -> PostParams {
+    PostParams { field_manager: Some(Action::CREATE.manager.to_owned()), ..PostParams::default() }
 }
 
 impl Options {
@@ -97,7 +114,7 @@ pub(crate) async fn all(
     }
     manifest::in_order(&mut manifests);
     let mut failures = Failures::of(&unusable);
-    let mut printer = Printer::new(options.output, options.dry_run);
+    let mut printer = Printer::new(options.output.as_ref(), options.dry_run).template_input(action.template_input());
     let mut left = manifests.len();
     'batches: for batch in batches(&manifests) {
         let writes = batch.iter().map(|m| async move { (m, one(session, m, action, options).await) });
@@ -142,13 +159,13 @@ pub(crate) async fn one(
     options: &Options,
 ) -> Result<Written, CliError> {
     let mut object = m.object.clone();
-    if let Operation::Whole(write @ (Write::Create | Write::Replace)) = action.operation {
+    if matches!(action.operation, Operation::Create | Operation::Replace) {
         // As in kubectl, an annotation that is there is kept current.
         if options.save_config || object["metadata"]["annotations"][LAST_APPLIED].is_string() {
             save_config(&mut object);
         }
         // The output of `get -o yaml` has the version of another object.
-        if let (Write::Create, Some(metadata)) = (write, object["metadata"].as_object_mut()) {
+        if let (Operation::Create, Some(metadata)) = (action.operation, object["metadata"].as_object_mut()) {
             metadata.shift_remove("resourceVersion");
         }
     }
@@ -159,8 +176,25 @@ pub(crate) async fn one(
         return Ok(Written { object, outcome: ApplyOutcome::Created, warnings: Vec::new() });
     }
     let manager = options.field_manager.as_deref().filter(|name| !name.is_empty()).unwrap_or(action.manager);
-    let how = WriteOptions { validate: options.validate, ..WriteOptions::new(manager, options.dry_run.is_on()) };
-    session.write_as(action.operation, m.kind, &object, how).await
+    let params = PostParams {
+        dry_run: options.dry_run.is_on(),
+        field_manager: Some(manager.to_owned()),
+        field_validation: Some(options.validate.into()),
+    };
+    let (namespace, name) = identity(&object);
+    let api = session.api(m.kind, namespace)?;
+    let write = async {
+        match action.operation {
+            Operation::Create => api.create_with(&params, &object).await,
+            Operation::Replace => api.replace(name, &params, &object).await,
+            Operation::ClientSideApply => api.patch(name, &params.into(), &Patch::ClientSideApply(&object)).await,
+            Operation::ServerSideApply { force } => {
+                let params = PatchParams { force, ..PatchParams::from(params) };
+                api.patch(name, &params, &Patch::Apply(&object)).await
+            }
+        }
+    };
+    session.run(write).await
 }
 
 /// Server-side apply stores a null as an empty value, so an unset variable would erase a password.
@@ -211,48 +245,6 @@ pub(crate) fn gives_up(e: &CliError, left: usize) -> bool {
         eprintln!("error: giving up on the remaining {left} objects");
     }
     e.is_unreachable()
-}
-
-/// Prints a line for each written object, or all of them as JSON or YAML at the end.
-pub(crate) struct Printer {
-    format: Option<Format>,
-    dry_run: DryRun,
-    objects: Vec<Value>,
-}
-
-impl Printer {
-    pub fn new(format: Option<Format>, dry_run: DryRun) -> Self {
-        Printer { format, dry_run, objects: Vec::new() }
-    }
-
-    /// Reports that the object was `done`, such as "created".
-    pub(crate) fn add(&mut self, kind: Kind, object: Value, done: &str) -> Result<(), CliError> {
-        self.add_with_note(kind, object, done, "")
-    }
-
-    /// Like [`Printer::add`], with a remark at the end of the line.
-    pub(crate) fn add_with_note(&mut self, kind: Kind, object: Value, done: &str, note: &str) -> Result<(), CliError> {
-        let name = output::name_of(kind, &object);
-        match self.format {
-            Some(Format::Json | Format::Yaml) => {
-                self.objects.push(object);
-                Ok(())
-            }
-            Some(Format::Name) => output::print(&format!("{name}\n")),
-            _ => output::print(&format!("{name} {done}{}{note}\n", self.dry_run.suffix())),
-        }
-    }
-
-    /// Prints the collected objects.
-    pub(crate) fn end(self) -> Result<(), CliError> {
-        match self.format {
-            Some(format) if !self.objects.is_empty() => {
-                let single = self.objects.len() == 1;
-                output::print(&output::whole(format, self.objects, single))
-            }
-            _ => Ok(()),
-        }
-    }
 }
 
 #[cfg(test)]

@@ -23,6 +23,16 @@ pub enum Validate {
     Ignore,
 }
 
+impl From<Validate> for trellis_client::FieldValidation {
+    fn from(validate: Validate) -> Self {
+        match validate {
+            Validate::Strict => Self::Strict,
+            Validate::Warn => Self::Warn,
+            Validate::Ignore => Self::Ignore,
+        }
+    }
+}
+
 /// Every compiled-in kind, for commands that ask no server.
 pub fn all() -> &'static Kinds {
     static ALL: LazyLock<Kinds> =

@@ -33,20 +33,32 @@ pub enum Format {
     Name,
 }
 
-/// How `get` prints: as other verbs do, or what a template finds.
+/// The value of `--output` of `get` and of the verbs that write.
 #[derive(Clone, Debug)]
 pub enum Output {
     /// As one of the formats.
     As(Format),
-    /// jsonpath=TEMPLATE
+    /// jsonpath=TEMPLATE or jsonpath-file=FILE
     Found(Template),
     /// custom-columns=HEADER:FIELD,…
     Columns(Vec<(String, Template)>),
 }
 
-/// Reads it; the help lists the formats as for other verbs.
-#[derive(Clone, Copy, Debug)]
-pub struct OutputParser;
+impl Output {
+    /// Whether it prints from whole objects, instead of names or a table.
+    pub fn shows_objects(&self) -> bool {
+        matches!(self, Self::As(Format::Json | Format::Yaml) | Self::Found(_))
+    }
+}
+
+/// Parses an [`Output`], so that a bad template is refused before any request is sent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OutputParser {
+    /// For `get`.
+    Read,
+    /// For the verbs that write. As in kubectl, they have no custom columns.
+    Write,
+}
 
 impl TypedValueParser for OutputParser {
     type Value = Output;
@@ -57,10 +69,13 @@ impl TypedValueParser for OutputParser {
         arg: Option<&clap::Arg>,
         value: &OsStr,
     ) -> Result<Output, clap::Error> {
+        if value.as_encoded_bytes().starts_with(b"jsonpath-file") {
+            return template_file.parse_ref(command, arg, value);
+        }
         if value.as_encoded_bytes().starts_with(b"jsonpath") {
             return template.parse_ref(command, arg, value);
         }
-        if value.as_encoded_bytes().starts_with(b"custom-columns") {
+        if *self == Self::Read && value.as_encoded_bytes().starts_with(b"custom-columns") {
             return custom_columns.parse_ref(command, arg, value);
         }
         EnumValueParser::<Format>::new().parse_ref(command, arg, value).map(Output::As)
@@ -75,6 +90,20 @@ fn template(value: &str) -> Result<Output, String> {
     let text = value.strip_prefix("jsonpath=").filter(|t| !t.is_empty());
     let text = text.ok_or("expected a template, as in jsonpath='{.status.podIP}'")?;
     Template::parse(text).map(Output::Found)
+}
+
+fn template_file(value: &str) -> Result<Output, String> {
+    let path = value.strip_prefix("jsonpath-file=").filter(|path| !path.is_empty());
+    let path = path.ok_or("expected a file, as in jsonpath-file=template.txt")?;
+    let text = match crate::manifest::read_file(path.as_ref()) {
+        Ok(input) => input.text,
+        Err(CliError::Local(why)) => return Err(why),
+        Err(other) => return Err(other.to_string()),
+    };
+    if text.trim().is_empty() {
+        return Err(format!("{path} is empty"));
+    }
+    Template::parse(&text).map(Output::Found)
 }
 
 fn custom_columns(value: &str) -> Result<Output, String> {
@@ -226,6 +255,7 @@ pub fn coloured_error(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[test]
@@ -244,6 +274,16 @@ mod tests {
         for bad in ["", "=", "=N", "=N:.a,", "=N:{.a"] {
             assert!(custom_columns(&format!("custom-columns{bad}")).is_err(), "{bad}");
         }
+    }
+
+    #[test]
+    fn a_template_comes_from_a_file() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let flag = format!("jsonpath-file={}", file.path().display());
+        assert!(template_file(&flag).is_err_and(|why| why.ends_with("is empty")));
+        std::fs::write(file.path(), "{.kind}\n").unwrap();
+        let Ok(Output::Found(template)) = template_file(&flag) else { panic!("this is a template") };
+        assert_eq!(template.fill(&json!({"kind": "Pod"})).unwrap(), "Pod\n");
     }
 
     #[test]

@@ -3,13 +3,15 @@
 use std::collections::BTreeSet;
 
 use serde_json::Value;
+use trellis_client::{DeleteParams, Preconditions};
 use trellis_model::apply::LAST_APPLIED;
 
 use crate::error::CliError;
 use crate::kinds::{Kind, Kinds};
 use crate::manifest::Manifest;
-use crate::session::{Deletion, Query, Session, identity};
-use crate::verbs::write::{Options, Printer};
+use crate::session::{Query, Session, identity};
+use crate::verbs::printer::Printer;
+use crate::verbs::write::Options;
 
 /// kubectl's list, without Namespaces and PersistentVolumes.
 const DEFAULT_KINDS: [&str; 14] = [
@@ -83,7 +85,7 @@ impl Prune {
     }
 
     pub(crate) async fn run(&self, session: &Session, options: &Options) -> Result<(), CliError> {
-        let mut printer = Printer::new(options.output, options.dry_run);
+        let mut printer = Printer::new(options.output.as_ref(), options.dry_run);
         for &kind in &self.kinds {
             let scopes =
                 if kind.namespaced() { self.namespaces.iter().cloned().map(Some).collect() } else { vec![None] };
@@ -91,10 +93,12 @@ impl Prune {
                 let query = Query { namespace, labels: self.selector.clone(), ..Query::default() };
                 let (objects, _) = session.list(kind, &query).await?;
                 for object in objects.into_iter().filter(|object| self.is_obsolete(kind, object)) {
-                    let uid = object["metadata"]["uid"].as_str().unwrap_or_default().to_owned();
-                    let how = Deletion { uid, dry_run: options.dry_run.is_on(), ..Deletion::default() };
+                    let preconditions = Preconditions::uid(object["metadata"]["uid"].as_str().unwrap_or_default());
+                    let how =
+                        DeleteParams { preconditions, dry_run: options.dry_run.is_on(), ..DeleteParams::default() };
                     let (namespace, name) = identity(&object);
-                    match session.remove(kind, namespace, name, &how).await {
+                    let deleted = session.run(session.api(kind, namespace)?.delete(name, &how)).await;
+                    match deleted {
                         Err(error) if error.is_not_found() => {}
                         deleted => deleted.and_then(|_| printer.add(kind, object, "pruned"))?,
                     }

@@ -21,7 +21,7 @@ use super::{DryRun, write};
 use crate::error::CliError;
 use crate::kinds::{Kind, Kinds, builtin};
 use crate::manifest::{self, Loaded, Source};
-use crate::session::{Session, Write};
+use crate::session::Session;
 
 pub(crate) const EXAMPLES: &str = "Examples:
   trellis create -f web.yaml
@@ -160,7 +160,7 @@ pub(crate) async fn run(mut session: Session, args: Args) -> Result<(), CliError
             return Err(CliError::Usage("-f and -k cannot be used with a type".into()));
         }
         Some(Generator::Token(token)) if args.options.dry_run == DryRun::None => {
-            return rbac::token(&session, token, args.options.output).await;
+            return rbac::token(&session, token, args.options.output.as_ref()).await;
         }
         Some(generator) => {
             let (kind, object) = match generator {
@@ -170,5 +170,5 @@ pub(crate) async fn run(mut session: Session, args: Args) -> Result<(), CliError
             Loaded { manifests: vec![args.options.manifest(&session, kind, object)], unusable: Vec::new() }
         }
     };
-    write::all(&session, loaded, Write::Create.into(), &args.options).await
+    write::all(&session, loaded, write::Action::CREATE, &args.options).await
 }

@@ -5,10 +5,12 @@ use trellis_model::rbac::GROUP;
 use trellis_proto::api::ServiceAccountTokenRequest;
 use trellis_proto::api::access_client::AccessClient;
 
+use crate::duration;
 use crate::error::CliError;
+use crate::output::{self, Output};
 use crate::session::Session;
 use crate::verbs::auth;
-use crate::{duration, output};
+use crate::verbs::printer::{self, TemplateInput};
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct BindingArgs {
@@ -65,7 +67,7 @@ pub struct TokenArgs {
 }
 
 /// Prints a new token.
-pub async fn token(session: &Session, args: &TokenArgs, format: Option<output::Format>) -> Result<(), CliError> {
+pub async fn token(session: &Session, args: &TokenArgs, format: Option<&Output>) -> Result<(), CliError> {
     let mut spec = json!({"audiences": args.audiences, "expirationSeconds": args.duration});
     if let Some(kind) = &args.bound_object_kind {
         spec["boundObjectRef"] = json!({"apiVersion": "v1", "kind": kind, "name": args.bound_object_name});
@@ -76,7 +78,7 @@ pub async fn token(session: &Session, args: &TokenArgs, format: Option<output::F
         session.conn()?.call(|channel| async { AccessClient::new(channel).request_token(request.clone()).await });
     let answer = auth::decode(call.await?.into_inner())?;
     output::print_secret(&match format {
-        Some(format @ (output::Format::Json | output::Format::Yaml)) => output::whole(format, vec![answer], true),
+        Some(format) if format.shows_objects() => printer::render(format, vec![answer], TemplateInput::EachObject)?,
         _ => format!("{}\n", answer["status"]["token"].as_str().unwrap_or_default()),
     })
 }

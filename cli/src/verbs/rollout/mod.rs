@@ -8,16 +8,18 @@ use std::time::Duration;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use tokio::time::Instant;
+use trellis_client::{Patch, PatchParams};
 
 use super::choice::Choice;
+use super::printer::Printer;
 use super::until::{self, Awaited};
 use super::{DryRun, Failures, select, unless_changed};
 use crate::error::CliError;
 use crate::kinds::{self, Kind};
 use crate::manifest::Source;
-use crate::output::{self, Format, columns, table};
+use crate::output::{self, Format, Output, OutputParser, columns, table};
 use crate::selector::SelectorFlag;
-use crate::session::{PatchType, Query, Session, WriteOptions, identity};
+use crate::session::{Query, Session, identity};
 use crate::target::Target;
 use crate::{duration, yaml};
 
@@ -70,6 +72,15 @@ impl Which {
     }
 }
 
+#[derive(clap::Args, Debug)]
+pub(crate) struct Change {
+    #[command(flatten)]
+    which: Which,
+    /// Print the objects in this format; also jsonpath=TEMPLATE or jsonpath-file=FILE
+    #[arg(short, long, value_parser = OutputParser::Write)]
+    output: Option<Output>,
+}
+
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum Action {
     /// Show the status of a rollout, and wait until it is complete
@@ -84,11 +95,11 @@ pub(crate) enum Action {
         timeout: Duration,
     },
     /// Replace every Pod, following the update strategy
-    Restart(Which),
+    Restart(Change),
     /// Stop rolling out changes to the Pod template
-    Pause(Which),
+    Pause(Change),
     /// Resume a paused rollout
-    Resume(Which),
+    Resume(Change),
     /// List revisions, or show one
     History {
         #[command(flatten)]
@@ -103,7 +114,7 @@ pub(crate) enum Action {
     /// Roll back to an earlier revision
     Undo {
         #[command(flatten)]
-        which: Which,
+        change: Change,
         /// The revision to restore; 0 means the previous one
         #[arg(long, default_value = "0")]
         to_revision: u64,
@@ -115,13 +126,12 @@ pub(crate) enum Action {
 
 /// Runs the action on each workload.
 pub(crate) async fn run(session: &Session, action: Action) -> Result<(), CliError> {
-    let which = match &action {
-        Action::Status { which, .. }
-        | Action::Restart(which)
-        | Action::Pause(which)
-        | Action::Resume(which)
-        | Action::History { which, .. }
-        | Action::Undo { which, .. } => which,
+    let (which, mut printer) = match &action {
+        Action::Status { which, .. } | Action::History { which, .. } => (which, Printer::new(None, DryRun::None)),
+        Action::Restart(change) | Action::Pause(change) | Action::Resume(change) => {
+            (&change.which, Printer::new(change.output.as_ref(), DryRun::None))
+        }
+        Action::Undo { change, dry_run, .. } => (&change.which, Printer::new(change.output.as_ref(), *dry_run)),
     };
     let (targets, unusable) = which.targets(session).await?;
     if !matches!(action, Action::Status { .. } | Action::History { .. }) {
@@ -132,14 +142,15 @@ pub(crate) async fn run(session: &Session, action: Action) -> Result<(), CliErro
         let rollout = Rollout { session, kind, object };
         let done = match &action {
             Action::Status { watch, timeout, .. } => rollout.status(*watch, *timeout).await,
-            Action::Restart(_) => rollout.restart().await,
-            Action::Pause(_) => rollout.pause(true).await,
-            Action::Resume(_) => rollout.pause(false).await,
+            Action::Restart(_) => rollout.restart(&mut printer).await,
+            Action::Pause(_) => rollout.pause(true, &mut printer).await,
+            Action::Resume(_) => rollout.pause(false, &mut printer).await,
             Action::History { revision, output, .. } => rollout.history(*revision, *output).await,
-            Action::Undo { to_revision, dry_run, .. } => rollout.undo(*to_revision, *dry_run).await,
+            Action::Undo { to_revision, dry_run, .. } => rollout.undo(*to_revision, *dry_run, &mut printer).await,
         };
         failures.take(done)?;
     }
+    printer.end()?;
     failures.end()
 }
 
@@ -154,8 +165,12 @@ impl Rollout<'_> {
         output::name_of(self.kind, &self.object)
     }
 
-    async fn patch(&self, patch: &Value, options: WriteOptions<'_>) -> Result<(), CliError> {
-        self.session.patch_as(self.kind, identity(&self.object), PatchType::Merge, patch, options).await.map(drop)
+    /// Returns the patched object.
+    async fn patch(&self, patch: Value, params: &PatchParams) -> Result<Value, CliError> {
+        let (namespace, name) = identity(&self.object);
+        let api = self.session.api(self.kind, namespace)?;
+        let written = self.session.run_and_warn(api.patch(name, params, &Patch::Merge(patch))).await?;
+        Ok(written.object)
     }
 
     async fn status(&self, watch: bool, timeout: Duration) -> Result<(), CliError> {
@@ -178,15 +193,15 @@ impl Rollout<'_> {
         Err(CliError::Timeout(format!("waiting for {} {name:?} to roll out", self.kind.name().to_lowercase())))
     }
 
-    async fn restart(&self) -> Result<(), CliError> {
+    async fn restart(&self, printer: &mut Printer<'_>) -> Result<(), CliError> {
         refuse_if_paused(&self.object, "restart")?;
         let now = Timestamp::now().to_string();
         let patch = json!({"spec": {"template": {"metadata": {"annotations": {RESTARTED_AT: now}}}}});
-        self.patch(&patch, WriteOptions::new(MANAGER, false)).await?;
-        output::print(&format!("{} restarted\n", self.id()))
+        let patched = self.patch(patch, &PatchParams::apply(MANAGER)).await?;
+        printer.add(self.kind, patched, "restarted")
     }
 
-    async fn pause(&self, wanted: bool) -> Result<(), CliError> {
+    async fn pause(&self, wanted: bool, printer: &mut Printer<'_>) -> Result<(), CliError> {
         let refuse = |why: &str| {
             Err(CliError::Local(format!("{} {:?} {why}", self.kind.qualified_plural(), identity(&self.object).1)))
         };
@@ -196,8 +211,8 @@ impl Rollout<'_> {
         if (self.object["spec"]["paused"] == true) == wanted {
             return refuse(if wanted { "is already paused" } else { "is not paused" });
         }
-        self.patch(&json!({"spec": {"paused": wanted}}), WriteOptions::new(MANAGER, false)).await?;
-        output::print(&format!("{} {}\n", self.id(), if wanted { "paused" } else { "resumed" }))
+        let patched = self.patch(json!({"spec": {"paused": wanted}}), &PatchParams::apply(MANAGER)).await?;
+        printer.add(self.kind, patched, if wanted { "paused" } else { "resumed" })
     }
 
     /// The revisions, oldest first.
@@ -241,7 +256,7 @@ impl Rollout<'_> {
         output::print(&text)
     }
 
-    async fn undo(&self, to: u64, dry_run: DryRun) -> Result<(), CliError> {
+    async fn undo(&self, to: u64, dry_run: DryRun, printer: &mut Printer<'_>) -> Result<(), CliError> {
         let (namespace, name) = identity(&self.object);
         let result = unless_changed(async || {
             let now = self.session.get(self.kind, namespace, name).await?;
@@ -249,14 +264,15 @@ impl Rollout<'_> {
             let all = self.revisions().await?;
             let (n, revision) = pick(&self.id(), &all, to)?;
             Ok(match revision::rollback(self.kind, &now, revision) {
-                None => format!("skipped rollback (current template already matches revision {n})"),
+                None => (now, format!("skipped rollback (current template already matches revision {n})")),
                 Some(patch) => {
-                    self.patch(&patch, WriteOptions::new("kubectl", dry_run.is_on())).await?;
-                    format!("rolled back to revision {n}")
+                    let patched = self.patch(patch, &dry_run.patch_params("kubectl")).await?;
+                    (patched, format!("rolled back to revision {n}"))
                 }
             })
         });
-        output::print(&format!("{} {}{}\n", self.id(), result.await?, dry_run.suffix()))
+        let (object, done) = result.await?;
+        printer.add(self.kind, object, &done)
     }
 }
 

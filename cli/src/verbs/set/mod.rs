@@ -5,17 +5,18 @@ mod image;
 mod resources;
 
 use serde_json::Value;
+use trellis_client::Patch;
 
 use super::choice::Choice;
-use super::write::Printer;
+use super::printer::Printer;
 use super::{DryRun, Failures, select, unless_changed};
 use crate::error::CliError;
 use crate::kinds::Kind;
 use crate::manifest::{self, Loaded, Source, Validate};
 use crate::object::difference;
-use crate::output::{self, Format};
+use crate::output::{self, Output, OutputParser};
 use crate::selector::SelectorFlag;
-use crate::session::{PatchType, Session, WriteOptions, identity};
+use crate::session::{Session, identity};
 
 pub(crate) const EXAMPLES: &str = "Examples:
   trellis set image deploy/web web=nginx:1.29
@@ -61,9 +62,9 @@ struct Common {
     /// Check the request without persisting it
     #[arg(long, value_enum, default_value = "none", num_args = 0..=1, require_equals = true, default_missing_value = "client")]
     dry_run: DryRun,
-    /// Print the objects in this format
-    #[arg(short, long, value_enum)]
-    output: Option<Format>,
+    /// Print the objects in this format; also jsonpath=TEMPLATE or jsonpath-file=FILE
+    #[arg(short, long, value_parser = OutputParser::Write)]
+    output: Option<Output>,
 }
 
 impl Common {
@@ -110,7 +111,7 @@ impl Common {
         change: impl Fn(&mut Value) -> Result<(), String>,
     ) -> Result<(), CliError> {
         let (objects, mut failures) = self.objects(&mut session, resources).await?;
-        let mut printer = Printer::new(self.output, self.dry_run);
+        let mut printer = Printer::new(self.output.as_ref(), self.dry_run);
         for (kind, object) in objects {
             let changed = |mut object: Value| {
                 let id = output::name_of(kind, &object);
@@ -128,8 +129,9 @@ impl Common {
                 let Some(mut patch) = difference(&live, &changed(live.clone())?) else { return Ok((false, live)) };
                 // A merge patch replaces whole lists, so it must apply to the version that was read.
                 patch["metadata"]["resourceVersion"] = live["metadata"]["resourceVersion"].clone();
-                let options = WriteOptions::new("kubectl-set", self.dry_run.is_on());
-                let written = session.patch_as(kind, (namespace, name), PatchType::Merge, &patch, options).await?;
+                let params = self.dry_run.patch_params("kubectl-set");
+                let api = session.api(kind, namespace)?;
+                let written = session.run_and_warn(api.patch(name, &params, &Patch::Merge(patch))).await?;
                 Ok((true, written.object))
             });
             // Like kubectl, print no line for an unchanged object. With -o it stays in the output.

@@ -10,7 +10,9 @@ use serde_json::json;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use trellis_atomic_file::AtomicFile;
+use trellis_client::{Patch, PatchParams};
 use trellis_model::k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use trellis_model::patch::Manager;
 use trellis_model::storage::data_source::source_claim;
 use trellis_model::storage::{self, SELECTED_NODE};
 use trellis_proto::api::volumes_client::VolumesClient;
@@ -220,7 +222,8 @@ fn is_pending_clone(claim: &PersistentVolumeClaim) -> bool {
 pub(super) async fn provision(session: &Session, claim: &str, node: &str) -> Result<String, CliError> {
     session.get(Kind::NODE, "", node).await?;
     let patch = json!({"metadata": {"annotations": {SELECTED_NODE: node}}});
-    session.patch(Kind::CLAIM, &session.namespace, claim, &patch, false).await?;
+    let claims = session.api(Kind::CLAIM, &session.namespace)?;
+    session.run_and_warn(claims.patch(claim, &PatchParams::apply(Manager::TRELLIS), &Patch::Merge(patch))).await?;
     let bound = async {
         loop {
             if let Some(volume) = volume_of(session, claim).await? {

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
+use trellis_client::DeleteParams;
 use trellis_model::k8s_openapi::api::core::v1::Pod;
 use trellis_proto::api::LogsRequest;
 use trellis_proto::patience::stretched;
@@ -12,8 +13,9 @@ use super::plan::Version;
 use super::release::{NODE_ROOT, Release, SCRIPT_PATH};
 use crate::error::CliError;
 use crate::kinds::Kind;
-use crate::session::{Deletion, Query, Session, Write};
+use crate::session::{Query, Session};
 use crate::verbs::logs;
+use crate::verbs::write::create_params;
 
 const NAMESPACE: &str = "kube-system";
 const LABEL: &str = "trellis.dev/upgrade";
@@ -76,7 +78,8 @@ pub(super) async fn run(
     let verb = if matches!(task, Task::Confirm) { "confirm" } else { "install" };
     let name = format!("trellis-upgrade-{verb}-{:08x}", rand::random::<u32>());
     let manifest = manifest(&name, node, release, task);
-    session.write(Write::Create, Kind::POD, &manifest, false).await.map_err(PodError::Refused)?;
+    let pods = session.api(Kind::POD, NAMESPACE).map_err(PodError::Refused)?;
+    session.run(pods.create_with(&create_params(), &manifest)).await.map_err(PodError::Refused)?;
     let (mut state, mut is_pending) = (String::new(), true);
     while Instant::now() < deadline {
         tokio::time::sleep(POLL_PERIOD).await;
@@ -100,7 +103,7 @@ pub(super) async fn run(
     }
     if is_pending && matches!(task, Task::Install(_)) {
         // It must not begin when nobody watches. If it does, the timer undoes it.
-        drop(session.remove(Kind::POD, NAMESPACE, &name, &Deletion::default()).await);
+        drop(session.run(pods.delete(&name, &DeleteParams::default())).await);
     }
     Err(PodError::TimedOut { name, state })
 }
@@ -150,7 +153,8 @@ pub(super) async fn list(session: &Session) -> Result<Vec<Existing>, CliError> {
 
 pub(super) async fn delete_all(session: &Session, node: &str) -> Result<(), CliError> {
     for pod in list(session).await?.iter().filter(|pod| pod.node == node) {
-        match session.remove(Kind::POD, NAMESPACE, &pod.name, &Deletion::default()).await {
+        let api = session.api(Kind::POD, NAMESPACE)?;
+        match session.run(api.delete(&pod.name, &DeleteParams::default())).await {
             Err(error) if !error.is_not_found() => return Err(error),
             _ => {}
         }
