@@ -25,7 +25,7 @@ use crate::{
         resources_client::ResourcesClient,
     },
     patience::stretched,
-    status::{details, lacks_quorum, refused_by_tls, retryable, throttled},
+    status::{details, refused_by_member, refused_by_tls, retryable, throttled},
     tls::ClientTls,
 };
 
@@ -337,9 +337,9 @@ impl Connection {
                 self.shared.move_on(generation);
             }
             tracing::debug!(error = %status.message(), "a member did not answer");
-            // What TLS said, or that a member has no quorum, explains more than that another member is down.
-            let explains_more = |last: &Status| refused_by_tls(last) || lacks_quorum(last);
-            if lacks_quorum(&status) || !last.as_ref().is_some_and(explains_more) {
+            // What TLS or a member said explains more than that another member is down.
+            let explains_more = |last: &Status| refused_by_tls(last) || refused_by_member(last);
+            if refused_by_member(&status) || !last.as_ref().is_some_and(explains_more) {
                 last = Some(status);
             }
             if Instant::now() + pause >= deadline {
@@ -351,9 +351,8 @@ impl Connection {
     }
 
     fn gave_up(&self, limit: Duration, last: Option<&Status>) -> Status {
-        if let Some(answer) = last.filter(|last| lacks_quorum(last)) {
-            let message = format!("the control plane has no quorum: {}", answer.message());
-            return Status::with_details(Code::Unavailable, message, answer.details().to_vec().into());
+        if let Some(answer) = last.filter(|last| refused_by_member(last)) {
+            return Status::with_details(Code::Unavailable, answer.message(), answer.details().to_vec().into());
         }
         let why = last.map_or_else(|| "no answer".to_owned(), describe);
         Status::new(

@@ -20,9 +20,6 @@ const TIMEOUT: u8 = 124;
 /// As a shell tells of a program that SIGPIPE ended.
 const NO_READER: u8 = 141;
 
-/// How the refusal of a member with a full disk begins.
-const DISK_FULL: &str = "the disk of control-plane member";
-
 /// Every way in which a verb ends that is not success.
 #[derive(Debug, thiserror::Error)]
 pub enum CliError {
@@ -178,9 +175,8 @@ fn reason(s: &Status) -> String {
             Code::PermissionDenied => "Forbidden",
             Code::Unauthenticated => "Unauthorized",
             Code::ResourceExhausted => "TooManyRequests",
-            // What an event or a page is too old for is told with details; this is the transport.
-            Code::OutOfRange if s.message().contains("length too large") => "RequestEntityTooLarge",
-            Code::OutOfRange => "Expired",
+            // An expired revision has details, so this is the transport's limit on a message.
+            Code::OutOfRange => "RequestEntityTooLarge",
             Code::FailedPrecondition => "BadRequest",
             Code::DeadlineExceeded => "Timeout",
             Code::Unavailable => "ServiceUnavailable",
@@ -204,11 +200,7 @@ pub(crate) fn server_text(s: &Status) -> String {
         );
     }
     if s.code() == Code::Unavailable && status::details(s).is_none() {
-        // The client tried every member, and reports the last refusal without its details.
-        return match s.message().find(DISK_FULL) {
-            Some(at) => format!("Error from server (ServiceUnavailable): {}", &s.message()[at..]),
-            None => format!("error: the control plane cannot be reached: {}", s.message()),
-        };
+        return format!("error: the control plane cannot be reached: {}", s.message());
     }
     let causes = status::details(s).map(|d| d.causes).unwrap_or_default();
     let mut text = match reason(s).as_str() {

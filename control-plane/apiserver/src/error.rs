@@ -67,6 +67,27 @@ pub enum ApiError {
         /// Who may not do what.
         why: String,
     },
+    /// A ResourceQuota has no room for the object.
+    #[error("{} {name:?} is forbidden: exceeded quota: {excess}", kind.qualified_plural())]
+    QuotaExceeded {
+        /// The object's kind.
+        kind: Resource,
+        /// The object's name.
+        name: String,
+        /// The quota's name, and the amounts.
+        excess: String,
+    },
+    /// Nothing can be created in a Namespace that is being deleted.
+    #[error(
+        "{} is forbidden: unable to create new content in namespace {namespace} because it is being terminated",
+        kind.qualified_plural()
+    )]
+    NamespaceTerminating {
+        /// The object's kind.
+        kind: Resource,
+        /// The Namespace's name.
+        namespace: String,
+    },
     /// A webhook or an admission policy refused the request, or could not be asked.
     #[error("{}", .0.message)]
     Denied(Box<Denial>),

@@ -276,9 +276,10 @@ impl AdmittedWriter {
             }
         }
         if let Err(source) = self.admission.extend(&mut ops) {
-            let is_named = |key: &ObjectKey| {
-                let what = format!("{} {:?}", key.kind.qualified_plural(), key.name);
-                matches!(&source, ApiError::Forbidden { what: refused, .. } if *refused == what)
+            let is_named = |key: &ObjectKey| match &source {
+                ApiError::QuotaExceeded { kind, name, .. } => key.kind == *kind && *key.name == **name,
+                ApiError::Forbidden { what, .. } => *what == format!("{} {:?}", key.kind.qualified_plural(), key.name),
+                _ => false,
             };
             let named = keys.into_iter().find(is_named);
             return Written::Failed(WriteError::Refused { key: named.unwrap_or(first), source });

@@ -5,7 +5,8 @@ use tonic::{Code, Status};
 use trellis_apiserver::ops::{ApiError, fitting};
 use trellis_base::agents::AgentError;
 use trellis_model::FieldError;
-use trellis_proto::api::{Cause, StatusDetails};
+use trellis_proto::api::{Cause, StatusDetails, Subreason};
+use trellis_proto::status::with_subreason;
 use trellis_storage::backup::BackupError;
 use trellis_storage::volumes::VolumeError;
 
@@ -16,6 +17,11 @@ const MAX_MESSAGE_BYTES: usize = 12 * 1024;
 pub fn status(error: ApiError) -> Status {
     let (code, reason) = classify(&error);
     let message = cut(error.to_string(), MAX_MESSAGE_BYTES);
+    let subreason = match error {
+        ApiError::QuotaExceeded { .. } => Subreason::QuotaExceeded,
+        ApiError::NamespaceTerminating { .. } => Subreason::NamespaceTerminating,
+        _ => Subreason::Unspecified,
+    };
     let (causes, leader_address) = match error {
         ApiError::Invalid { causes, .. } => {
             let told = fitting(&causes);
@@ -32,7 +38,7 @@ pub fn status(error: ApiError) -> Status {
     if code == Code::Internal {
         tracing::error!(%message, "a request failed with an internal error");
     }
-    let details = StatusDetails { reason: reason.to_owned(), causes, leader_address };
+    let details = StatusDetails { reason: reason.to_owned(), causes, leader_address, subreason: subreason.into() };
     Status::with_details(code, message, details.encode_to_vec().into())
 }
 
@@ -41,7 +47,7 @@ pub(crate) fn agent_status(error: AgentError) -> Status {
         AgentError::Lookup(error) => status(error),
         AgentError::Replied(reply) => reply,
         AgentError::Unsupported { .. } => status(ApiError::BadRequest(error.to_string())),
-        _ => status(ApiError::Unreachable(error.to_string())),
+        _ => with_subreason(&status(ApiError::Unreachable(error.to_string())), Subreason::NodeUnreachable),
     }
 }
 
@@ -75,7 +81,9 @@ fn classify(error: &ApiError) -> (Code, &'static str) {
         ApiError::Conflict { .. } | ApiError::ApplyConflict { .. } => (Code::Aborted, "Conflict"),
         ApiError::Invalid { .. } | ApiError::Unprocessable(_) => (Code::InvalidArgument, "Invalid"),
         ApiError::UnsupportedMediaType(_) => (Code::InvalidArgument, "UnsupportedMediaType"),
-        ApiError::Forbidden { .. } => (Code::PermissionDenied, "Forbidden"),
+        ApiError::Forbidden { .. } | ApiError::QuotaExceeded { .. } | ApiError::NamespaceTerminating { .. } => {
+            (Code::PermissionDenied, "Forbidden")
+        }
         // A webhook's code must not make a client repeat the call, or try another member.
         ApiError::Denied(denial) => match denial.code {
             401 | 403 => (Code::PermissionDenied, "Forbidden"),
@@ -144,6 +152,21 @@ mod tests {
         ] {
             let details = trellis_proto::status::details(&found).unwrap_or_default();
             assert_eq!((found.code(), &*details.reason, found.message()), (code, reason, message));
+        }
+    }
+
+    #[test]
+    fn errors_that_share_a_reason_have_subreasons() {
+        let quota = ApiError::QuotaExceeded { kind: Resource::Pod, name: "p".into(), excess: "small".into() };
+        let terminating = ApiError::NamespaceTerminating { kind: Resource::Pod, namespace: "a".into() };
+        let broken = Status::from_error(Box::new(std::io::Error::other("reset")));
+        for (found, subreason) in [
+            (status(quota), Subreason::QuotaExceeded),
+            (status(terminating), Subreason::NamespaceTerminating),
+            (status(ApiError::forbidden(Resource::Pod, "p", "exceeded quota")), Subreason::Unspecified),
+            (agent_status(AgentError::of_call("n1", broken)), Subreason::NodeUnreachable),
+        ] {
+            assert_eq!(trellis_proto::status::subreason(&found), subreason, "{found:?}");
         }
     }
 

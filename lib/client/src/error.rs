@@ -3,7 +3,7 @@
 use std::fmt;
 
 use tonic::{Code, Status};
-use trellis_proto::api::ObjectKey;
+use trellis_proto::api::{ObjectKey, Subreason};
 use trellis_proto::status::{details, retryable};
 
 /// A failed call, by what the caller can do about it.
@@ -67,13 +67,12 @@ impl fmt::Display for Failure {
 impl Error {
     /// Classifies the status of a call about `key`.
     pub fn new(key: &ObjectKey, status: Status) -> Self {
-        let reason = details(&status).map(|details| details.reason).unwrap_or_default();
-        // No release has a reason for these three, so this is the one place that knows their wording.
-        let says = |words| status.message().contains(words);
-        let variant = match (status.code(), reason.as_str()) {
-            (Code::PermissionDenied, _) if says("exceeded quota") => Self::QuotaExceeded,
-            (Code::FailedPrecondition, "ServiceUnavailable" | "") if says("cannot be reached") => Self::NodeUnreachable,
-            (Code::Internal, _) if says("No space left on device") => Self::DiskFull,
+        let details = details(&status).unwrap_or_default();
+        let subreason = details.subreason();
+        let variant = match (status.code(), details.reason.as_str()) {
+            _ if subreason == Subreason::QuotaExceeded => Self::QuotaExceeded,
+            _ if subreason == Subreason::NodeUnreachable => Self::NodeUnreachable,
+            _ if subreason == Subreason::DiskFull => Self::DiskFull,
             (Code::NotFound, _) | (_, "NotFound") => Self::NotFound,
             (Code::Aborted | Code::FailedPrecondition, "") | (_, "Conflict") => Self::Conflict,
             (Code::AlreadyExists, _) => Self::AlreadyExists,
@@ -120,7 +119,7 @@ pub fn describe(key: &ObjectKey) -> String {
 
 #[cfg(test)]
 mod tests {
-    use trellis_proto::status::with_details;
+    use trellis_proto::status::{with_details, with_subreason};
 
     use super::*;
 
@@ -131,20 +130,27 @@ mod tests {
             (Code::Aborted, "Conflict", "modified", "Conflict"),
             (Code::FailedPrecondition, "Conflict", "another UID", "Conflict"),
             (Code::FailedPrecondition, "DisruptionBudget", "no disruption left", "Other"),
-            (Code::FailedPrecondition, "ServiceUnavailable", "the agent of n1 cannot be reached", "NodeUnreachable"),
-            (Code::FailedPrecondition, "ServiceUnavailable", "connection refused in the Pod", "Other"),
+            (Code::FailedPrecondition, "ServiceUnavailable", "the port cannot be reached", "Other"),
             (Code::AlreadyExists, "AlreadyExists", "taken", "AlreadyExists"),
             (Code::InvalidArgument, "Invalid", "spec: \"No space left on device\"", "Invalid"),
-            (Code::PermissionDenied, "Forbidden", "exceeded quota: small", "QuotaExceeded"),
-            (Code::PermissionDenied, "Forbidden", "kim cannot list pods", "Forbidden"),
+            (Code::PermissionDenied, "Forbidden", "a webhook says: exceeded quota", "Forbidden"),
             (Code::OutOfRange, "Expired", "compacted", "Expired"),
             (Code::Unavailable, "ServiceUnavailable", "no leader", "Unavailable"),
-            (Code::Internal, "InternalError", "n1: No space left on device (os error 28)", "DiskFull"),
+            (Code::Internal, "InternalError", "no file \"No space left on device\"", "Other"),
         ] {
             let error = Error::from(&with_details(code, message, reason, Vec::new()));
             assert!(format!("{error:?}").starts_with(&format!("{variant}(")), "{error:?}");
             let status = Status::from(error);
             assert_eq!((status.code(), status.message()), (code, message));
         }
+    }
+
+    #[test]
+    fn a_subreason_selects_its_variant() {
+        let error = |code, subreason| Error::from(&with_subreason(&Status::new(code, "x"), subreason));
+        assert!(matches!(error(Code::PermissionDenied, Subreason::QuotaExceeded), Error::QuotaExceeded(_)));
+        assert!(matches!(error(Code::PermissionDenied, Subreason::NamespaceTerminating), Error::Forbidden(_)));
+        assert!(matches!(error(Code::FailedPrecondition, Subreason::NodeUnreachable), Error::NodeUnreachable(_)));
+        assert!(matches!(error(Code::Internal, Subreason::DiskFull), Error::DiskFull(_)));
     }
 }

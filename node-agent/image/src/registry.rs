@@ -2,6 +2,7 @@
 //! there, and what to do next. Pure.
 
 use oci_client::errors::{OciDistributionError, OciEnvelope, OciErrorCode};
+use rustls::InvalidMessage;
 
 use crate::{Auth, ImageError};
 
@@ -124,12 +125,24 @@ fn kind(error: &OciDistributionError) -> RegistryFailure {
         E::RegistryError { envelope, .. } if has(envelope, is_credentials) => RegistryFailure::Credentials,
         E::RegistryError { envelope, .. } if has(envelope, is_missing) => RegistryFailure::Missing,
         E::ServerError { code: 404, .. } => RegistryFailure::Missing,
-        E::ImageManifestNotFoundError(text) if text.contains("platform") => RegistryFailure::Platform,
-        E::ImageManifestNotFoundError(_) => RegistryFailure::Missing,
-        // What rustls says of bytes that are no TLS.
-        other if chain(other).contains("InvalidContentType") => RegistryFailure::PlainHttp,
-        other if chain(other).contains("invalid peer certificate") => RegistryFailure::Certificate,
-        _ => RegistryFailure::Other,
+        // An index without an entry for this node.
+        E::ImageManifestNotFoundError(_) => RegistryFailure::Platform,
+        other => match tls_error(other) {
+            Some(rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType)) => RegistryFailure::PlainHttp,
+            Some(rustls::Error::InvalidCertificate(_)) => RegistryFailure::Certificate,
+            _ => RegistryFailure::Other,
+        },
+    }
+}
+
+fn tls_error<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a rustls::Error> {
+    if let Some(found) = error.downcast_ref() {
+        return Some(found);
+    }
+    // The `source` of an I/O error skips the error that it wraps.
+    match error.downcast_ref::<std::io::Error>() {
+        Some(wrapper) => tls_error(wrapper.get_ref()?),
+        None => tls_error(error.source()?),
     }
 }
 

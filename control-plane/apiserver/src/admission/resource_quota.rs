@@ -70,7 +70,7 @@ impl Account {
     }
 
     /// Charges the increase from `before` to `after`, or says why it does not fit.
-    fn charge(&mut self, before: &Usage, after: &Usage) -> Result<(), String> {
+    fn charge(&mut self, before: &Usage, after: &Usage, kind: Resource, key: &Key) -> Result<(), ApiError> {
         let name = self.quota.metadata.name.clone().unwrap_or_default();
         let used = quota::parsed(self.quota.status.as_ref().and_then(|status| status.used.as_ref()));
         let (mut new, mut exceeded) = (Vec::new(), Vec::new());
@@ -80,9 +80,10 @@ impl Account {
             if more.nano() <= 0 {
                 continue;
             }
-            let used = *used
-                .get(&resource)
-                .ok_or_else(|| format!("status unknown for quota: {name}, resources: {resource}"))?;
+            let Some(&used) = used.get(&resource) else {
+                let why = format!("status unknown for quota: {name}, resources: {resource}");
+                return Err(ApiError::forbidden(kind, &key.name, why));
+            };
             if more + used > hard {
                 exceeded.push([more, used, hard].map(|amount| format!("{resource}={amount}")));
             }
@@ -91,7 +92,8 @@ impl Account {
         if !exceeded.is_empty() {
             let [more, used, hard] =
                 [0, 1, 2].map(|i| exceeded.iter().map(|row| &*row[i]).collect::<Vec<_>>().join(","));
-            return Err(format!("exceeded quota: {name}, requested: {more}, used: {used}, limited: {hard}"));
+            let excess = format!("{name}, requested: {more}, used: {used}, limited: {hard}");
+            return Err(ApiError::QuotaExceeded { kind, name: key.name.to_string(), excess });
         }
         if !new.is_empty() {
             self.charged = true;
@@ -107,8 +109,7 @@ fn charge(accounts: &mut [Account], store: &Store, kind: Resource, key: &Key, ob
     let nothing = Usage::new();
     for account in accounts.iter_mut().filter(|account| subject.counts_for(&account.quota)) {
         let counted = before.as_ref().filter(|(_, old)| old.counts_for(&account.quota));
-        let charged = account.charge(counted.map_or(&nothing, |(usage, _)| usage), &after);
-        charged.map_err(|why| ApiError::forbidden(kind, &key.name, why))?;
+        account.charge(counted.map_or(&nothing, |(usage, _)| usage), &after, kind, key)?;
     }
     Ok(())
 }

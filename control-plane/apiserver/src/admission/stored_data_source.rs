@@ -23,7 +23,7 @@ fn is_in_source(kind: Resource, problem: &FieldError) -> bool {
     };
     match below_spec {
         // A conflict between the two fields is reported on the spec.
-        Some("") => problem.message.contains("dataSourceRef"),
+        Some("") => problem.reason == "FieldValueInvalid",
         Some(path) => path.starts_with(".dataSource"),
         None => false,
     }

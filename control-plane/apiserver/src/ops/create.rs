@@ -292,11 +292,7 @@ impl Ops {
         }
         let found = found.ok_or_else(|| ApiError::not_found(Resource::Namespace, namespace))?;
         if terminating(&found) {
-            let why = format!(
-                "unable to create new content in namespace {namespace} because it is being \
-                 terminated"
-            );
-            return Err(ApiError::forbidden(kind, "", why));
+            return Err(ApiError::NamespaceTerminating { kind, namespace: namespace.to_owned() });
         }
         Ok(Some(Op::Check { key, when: When::Revision(found.revision) }))
     }

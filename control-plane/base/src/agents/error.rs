@@ -2,7 +2,7 @@
 
 use tonic::{Code, Status};
 use trellis_apiserver::ops::ApiError;
-use trellis_proto::status::details;
+use trellis_proto::status::{details, is_broken_connection};
 
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -24,6 +24,7 @@ impl AgentError {
     pub fn of_call(node: &str, status: Status) -> Self {
         match status.code() {
             Code::Unavailable | Code::Unknown if details(&status).is_none() => Self::unreachable(node, &status),
+            _ if is_broken_connection(&status) => Self::unreachable(node, &status),
             _ => Self::Replied(status),
         }
     }

@@ -26,7 +26,7 @@ pub enum VolumeError {
 impl VolumeError {
     pub(crate) fn is_disk_full(&self) -> bool {
         let Self::Agent(AgentError::Replied(status)) = self else { return false };
-        matches!(status.into(), trellis_client::Error::DiskFull(_))
+        trellis_proto::status::subreason(status) == trellis_proto::api::Subreason::DiskFull
     }
 
     /// Whether the agent, or the control plane, did not answer.
@@ -46,6 +46,8 @@ impl VolumeError {
                 ApiError::Internal(_)
                     | ApiError::Denied(_)
                     | ApiError::Forbidden { .. }
+                    | ApiError::QuotaExceeded { .. }
+                    | ApiError::NamespaceTerminating { .. }
                     | ApiError::NotFound { .. }
                     | ApiError::BadRequest(_)
                     | ApiError::Invalid { .. }

@@ -13,7 +13,6 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::Status;
-use trellis_proto::status::WITHOUT_QUORUM;
 
 use super::config::{Payload, StoredMembership};
 use super::consensus::{Inner, RaftHandle};
@@ -182,7 +181,7 @@ impl Inner {
         };
         let own = voters.iter().find(|member| member.id == self.id);
         let name = own.map_or_else(|| self.id.to_string(), |member| member.name.clone());
-        format!("member {name} {WITHOUT_QUORUM} for {} ms{advice}", silent.as_millis())
+        format!("member {name} has been without quorum for {} ms{advice}", silent.as_millis())
     }
 
     /// Where a client may find the leader; nothing while this member has lost the others, since

@@ -11,7 +11,7 @@ use prost::Message as _;
 use tonic::body::Body;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, FieldViolation, StatusExt as _};
-use trellis_proto::api::{Cause, StatusDetails};
+use trellis_proto::api::{Cause, StatusDetails, Subreason};
 
 /// For reflection, with which grpcurl prints the details.
 pub const DESCRIPTORS: &[u8] = tonic_types::pb::FILE_DESCRIPTOR_SET;
@@ -97,6 +97,11 @@ impl ErrorFormat {
         let violation = |c: Cause| FieldViolation { reason: c.reason, ..FieldViolation::new(c.field, c.message) };
         let violations = Vec::from_iter(details.causes.into_iter().map(violation));
         let mut metadata = std::collections::HashMap::new();
+        if let Ok(subreason) = Subreason::try_from(details.subreason)
+            && subreason != Subreason::Unspecified
+        {
+            metadata.insert("subreason".to_owned(), subreason.as_str_name().to_owned());
+        }
         if !details.leader_address.is_empty() {
             metadata.insert("leaderAddress".to_owned(), details.leader_address);
         }

@@ -175,11 +175,12 @@ impl From<ApiError> for Error {
                 new(StatusCode::UNPROCESSABLE_ENTITY, "Invalid").with_details(details)
             }
             // Controllers look for this cause to stop retrying.
-            ApiError::Forbidden { why, .. } if why.ends_with("because it is being terminated") => {
+            ApiError::NamespaceTerminating { namespace, .. } => {
+                let why = format!("namespace {namespace} is being terminated");
                 let cause = json!({"reason": "NamespaceTerminating", "message": why, "field": "metadata.namespace"});
                 new(StatusCode::FORBIDDEN, "Forbidden").with_details(json!({"causes": [cause]}))
             }
-            ApiError::Forbidden { .. } => new(StatusCode::FORBIDDEN, "Forbidden"),
+            ApiError::Forbidden { .. } | ApiError::QuotaExceeded { .. } => new(StatusCode::FORBIDDEN, "Forbidden"),
             ApiError::Denied(denial) => {
                 let code = StatusCode::from_u16(denial.code).unwrap_or(StatusCode::BAD_REQUEST);
                 Self { reason: denial.reason.clone().into(), ..new(code, "").with_details(denial.details.clone()) }

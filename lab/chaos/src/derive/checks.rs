@@ -30,12 +30,18 @@ pub(super) trait Prober {
 }
 
 /// Why a check fails without a fault.
-pub(super) struct Refusal(pub String);
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Refusal {
+    #[error("connection refused")]
+    NotListening,
+    #[error("{0}")]
+    Other(String),
+}
 
 /// A port of a workload that may still be starting. The test would leave it out, and pass without it.
 /// A NetworkPolicy drops connections instead of refusing them.
 pub(super) fn not_started<'a>(ports: &'a [Port], prober: &dyn Prober) -> Option<&'a Port> {
-    let refuses = |port: &Port| prober.sample(&port.tcp()).is_err_and(|Refusal(error)| error.contains("refused"));
+    let refuses = |port: &Port| matches!(prober.sample(&port.tcp()), Err(Refusal::NotListening));
     let mut workloads = ports[..ports.len().min(MAX_PORTS)].chunk_by(|a, b| a.workload == b.workload);
     workloads.find(|own| own.iter().all(|port| port.is_unprobed() && refuses(port)))?.first()
 }
@@ -115,7 +121,7 @@ impl Chooser<'_> {
     fn tried(&self, candidate: Candidate) -> Candidate {
         match self.prober.sample(&candidate) {
             Ok(trials) => candidate.expecting(&trials),
-            Err(Refusal(error)) => candidate.omit(&format!("it fails without a fault: {error}")),
+            Err(error) => candidate.omit(&format!("it fails without a fault: {error}")),
         }
     }
 

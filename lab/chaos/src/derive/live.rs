@@ -107,8 +107,11 @@ impl Prober for Live<'_> {
             match result {
                 Ok(trials) => return Ok(trials),
                 Err(_) if is_request && may_retry && !interrupt::received() => thread::sleep(RETRY_PERIOD),
-                Err(Error::Format { why, .. }) => return Err(Refusal(why)),
-                Err(other) => return Err(Refusal(other.to_string())),
+                Err(Error::Io { source, .. }) if source.kind() == std::io::ErrorKind::ConnectionRefused => {
+                    return Err(Refusal::NotListening);
+                }
+                Err(Error::Format { why, .. }) => return Err(Refusal::Other(why)),
+                Err(other) => return Err(Refusal::Other(other.to_string())),
             }
         }
     }

@@ -227,7 +227,7 @@ impl Subject {
         let permission = self.permission(lab, &workloads, &graph, older);
         let candidates = self.candidates(&prober.chooser(&graph, permission), &ports)?;
         for candidate in candidates.iter().filter(|one| one.is_used() && one.table.contains_key("status")) {
-            if let Some(Refusal(error)) = prober.attempt(candidate).err().and_then(|_| prober.sample(candidate).err()) {
+            if let Some(error) = prober.attempt(candidate).err().and_then(|_| prober.sample(candidate).err()) {
                 let why = format!("it worked at first, but no longer ({error}); did another request log out?");
                 return Err(Error::Format { what: printable(&candidate.name()), why: printable(&why) });
             }
@@ -290,7 +290,8 @@ impl Subject {
             let port = ports.iter().find(|port| port.serves(request));
             let site = port.zip(request.http.as_ref()).and_then(|(port, http)| chooser.find_site(port, &http.path));
             let candidate = Candidate::given(request).with_headers(site.iter().flat_map(|(site, _)| site.headers()));
-            let invalid = |why: Refusal| Error::Format { what: format!("--url {request}"), why: printable(&why.0) };
+            let invalid =
+                |why: Refusal| Error::Format { what: format!("--url {request}"), why: printable(&why.to_string()) };
             let trials = chooser.prober.sample(&candidate).map_err(invalid)?;
             given.push(candidate.expecting(&trials));
         }

@@ -23,9 +23,11 @@ impl Prober for Site {
 
     fn sample(&self, candidate: &Candidate) -> Result<Vec<Trial>, Refusal> {
         assert!(!candidate.name().contains("forbidden"), "{candidate:?}");
-        let errors = [("broken", "HTTP status 500"), ("closed", "Connection refused")];
-        let error = errors.iter().find(|(word, _)| candidate.name().contains(word));
-        error.map_or(Ok(Vec::new()), |(_, error)| Err(Refusal((*error).to_owned())))
+        match candidate.name() {
+            name if name.contains("broken") => Err(Refusal::Other("HTTP status 500".to_owned())),
+            name if name.contains("closed") => Err(Refusal::NotListening),
+            _ => Ok(Vec::new()),
+        }
     }
 }
 

@@ -11,7 +11,7 @@ use crate::{
     application::Application,
     backend::{ChaosTarget, chaos_lock},
     call_graph::CallGraph,
-    client::{Answer, Fetched, Finished},
+    client::{Answer, Fetched, Finished, NoConnection},
     cluster::Client,
     dependencies::Graph,
     environment::credentials,
@@ -144,10 +144,13 @@ impl<'a> Inspector<'a> {
         // A NetworkPolicy always admits the Pod's own node.
         let mut trials = Vec::new();
         for node in 0..lab.topology().nodes.len().min(2) {
-            let Finished { error, answer, latency, .. } = traffic.probe_once(0, node)?;
+            let Finished { error, no_connection, answer, latency, .. } = traffic.probe_once(0, node)?;
             trials.push(Trial { answer, latency });
+            if no_connection == Some(NoConnection::Refused) {
+                return Err(Error::io(&scenario.checks[0].name)(std::io::ErrorKind::ConnectionRefused.into()));
+            }
             if let Some(mut why) = error {
-                if why.starts_with("connecting timed out") {
+                if no_connection == Some(NoConnection::TimedOut) {
                     why += "; if a NetworkPolicy denies the nodes, admit them, or check the Ingress with --url";
                 }
                 return Err(Error::Format { what: scenario.checks[0].name.clone(), why });

@@ -75,6 +75,17 @@ pub(super) enum TransferError {
 }
 
 impl TransferError {
+    /// Whether a write has failed for lack of space.
+    pub(crate) fn is_disk_full(&self) -> bool {
+        match self {
+            Self::Archive(ArchiveError::File { source, .. } | ArchiveError::Spool(source))
+            | Self::Store(StoreError::Io { source, .. } | StoreError::Kernel(SandboxError { source, .. }))
+            | Self::Kernel(SandboxError { source, .. })
+            | Self::File(FileError::Io { source, .. }) => source.kind() == std::io::ErrorKind::StorageFull,
+            _ => false,
+        }
+    }
+
     /// Whether it concerns the whole call, and not just one of its volumes.
     pub(crate) fn ends_call(&self) -> bool {
         matches!(self, Self::Stalled(_) | Self::StalledWhileFrozen(_) | Self::Disconnected | Self::Stopping)

@@ -209,6 +209,9 @@ fn status(prefix: &str, error: &TransferError) -> Status {
     let message = format!("{prefix}: {error}");
     tracing::warn!("{message}");
     let mut status = trellis_proto::status::with_details(code, message, reason, Vec::new());
+    if error.is_disk_full() {
+        status = trellis_proto::status::with_subreason(&status, trellis_proto::api::Subreason::DiskFull);
+    }
     if let TransferError::TrashNeedsRoom { trash, .. } = error {
         trash.attach(status.metadata_mut());
     }

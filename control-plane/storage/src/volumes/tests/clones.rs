@@ -99,15 +99,19 @@ async fn the_source_is_not_read_unless_it_is_the_claims_current_data_and_fits() 
 
 #[test]
 fn a_copy_that_fills_a_size_limited_clone_names_both_sizes() {
-    let message = |volume: &PersistentVolume, cause: &str| {
-        let cause = trellis_base::agents::AgentError::Replied(tonic::Status::internal(cause));
+    let message = |volume: &PersistentVolume, subreason| {
+        let status = trellis_proto::status::with_subreason(&tonic::Status::internal("cannot write"), subreason);
+        let cause = trellis_base::agents::AgentError::Replied(status);
         cloner::CloneError::of_copy(cause.into(), volume, 6_000_000).to_string()
     };
     let mut limited = annotated(owned("copy", "n2"), storage::ENFORCE_SIZE, "true");
     limited.spec.as_mut().unwrap().capacity = serde_json::from_value(json!({"storage": "4Mi"})).unwrap();
-    assert!(message(&limited, "No space left on device").contains("limit is 4 MiB, and the source holds 6 MiB"));
-    assert!(!message(&limited, "connection reset").contains("limit"));
-    assert!(!message(&owned("copy", "n2"), "No space left on device").contains("limit"));
+    assert!(
+        message(&limited, trellis_proto::api::Subreason::DiskFull)
+            .contains("limit is 4 MiB, and the source holds 6 MiB")
+    );
+    assert!(!message(&limited, trellis_proto::api::Subreason::Unspecified).contains("limit"));
+    assert!(!message(&owned("copy", "n2"), trellis_proto::api::Subreason::DiskFull).contains("limit"));
 }
 
 #[tokio::test]

@@ -100,7 +100,9 @@ async fn a_full_disk_is_explained_without_advising_an_expansion_that_would_be_re
     let disk: Volume = item(
         json!({"metadata": {"name": "pv"}, "spec": {"storageClassName": "fixed", "csi": {"driver": "d", "volumeHandle": "h"}}}),
     );
-    let full = trellis_base::agents::AgentError::Replied(tonic::Status::internal("No space left on device"));
+    let status = tonic::Status::internal("No space left on device");
+    let status = trellis_proto::status::with_subreason(&status, trellis_proto::api::Subreason::DiskFull);
+    let full = trellis_base::agents::AgentError::Replied(status);
     let why = bed.volumes.explain_full_disk(&disk, full.into()).to_string();
     assert!(why.contains("both its current and its new data") && !why.contains("expand the claim"), "{why}");
 }

@@ -30,7 +30,7 @@ use tokio::{
 use trellis_lab_core::base::concurrency::local_runtime;
 
 pub(crate) use self::request::fetch;
-pub use self::request::{Answer, Fetched};
+pub use self::request::{Answer, Fetched, NoConnection};
 use self::{dns::Resolver, pool::Pool};
 use super::{clock::Shared, scenario::Request};
 use crate::{
@@ -89,6 +89,7 @@ pub struct Finished {
     pub check: usize,
     pub latency: Duration,
     pub error: Option<String>,
+    pub no_connection: Option<NoConnection>,
     pub wrong_answer: bool,
     /// That of an HTTP request that succeeded.
     pub answer: Option<Answer>,
@@ -182,6 +183,7 @@ async fn send_requests(stream: Stream, dns: Option<Ipv4Addr>, epoch: Option<Inst
                 check: stream.check,
                 latency: start.elapsed(),
                 error: failure.map(ToString::to_string),
+                no_connection: failure.and_then(request::Failure::no_connection),
                 wrong_answer: failure.is_some_and(request::Failure::is_wrong_answer),
                 wrong_status: failure.and_then(request::Failure::status),
                 answer: result.ok().flatten(),

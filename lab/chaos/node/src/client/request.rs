@@ -1,6 +1,6 @@
 //! One request of a check. It is never retried.
 
-use std::{net::SocketAddr, time::Duration};
+use std::{io::ErrorKind, net::SocketAddr, time::Duration};
 
 use http_body_util::Full;
 use hyper::{body::Bytes, client::conn::http1, header};
@@ -69,6 +69,8 @@ impl Answer {
 pub enum Failure {
     #[error("{0}")]
     NoAnswer(String),
+    #[error(transparent)]
+    NoConnection(#[from] NoConnection),
     #[error("HTTP status {0}")]
     Status(u16),
     #[error("HTTP status {status}, a redirect to {path}")]
@@ -81,7 +83,25 @@ pub enum Failure {
     Hanging,
 }
 
+/// The failures to connect from which a test concludes something.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum NoConnection {
+    /// Nothing listens.
+    #[error("connection refused")]
+    Refused,
+    /// The packets are dropped.
+    #[error("connecting timed out")]
+    TimedOut,
+}
+
 impl Failure {
+    pub(crate) fn no_connection(&self) -> Option<NoConnection> {
+        match self {
+            Self::NoConnection(why) => Some(*why),
+            _ => None,
+        }
+    }
+
     pub fn status(&self) -> Option<u16> {
         match self {
             Self::Status(status) | Self::Redirect { status, .. } => Some(*status),
@@ -94,6 +114,7 @@ impl Failure {
         !matches!(
             self,
             Self::NoAnswer(_)
+                | Self::NoConnection(_)
                 | Self::Hanging
                 | Self::Status(502..=504)
                 | Self::Grpc(Code::Unavailable | Code::DeadlineExceeded)
@@ -123,8 +144,12 @@ pub(super) async fn send(
     let deadline = Instant::now() + limit;
     let connect = async {
         let address = within(deadline, "the DNS lookup", resolver.resolve()).await?.map_err(no_answer)?;
-        let connected = within(deadline, "connecting", TcpStream::connect((address, request.port))).await?;
-        connected.map_err(|error| no_answer(error.kind()))
+        match timeout_at(deadline, TcpStream::connect((address, request.port))).await {
+            Ok(Ok(stream)) => Ok(stream),
+            Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => Err(NoConnection::Refused.into()),
+            Ok(Err(error)) => Err(no_answer(error.kind())),
+            Err(_) => Err(NoConnection::TimedOut.into()),
+        }
     };
     let Some(http) = &request.http else { return connect.await.map(|_| None) };
     let open = async { within(deadline, "the handshake", Connection::open(connect.await?, request, http)).await? };
