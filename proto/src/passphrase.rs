@@ -2,6 +2,7 @@
 //!
 //! New backups are encrypted without them. Releases up to 0.8.0 kept them, so readers also try the common ones.
 
+use encoding_rs::{Encoding, UTF_8};
 use zeroize::Zeroizing;
 
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
@@ -44,17 +45,14 @@ pub fn variants(given: &[u8]) -> Vec<Zeroizing<Vec<u8>>> {
     variants
 }
 
-/// `None` unless the bytes are UTF-16 with a byte order mark.
+/// `None` unless the bytes are UTF-16 with a byte order mark. Any bytes can be a passphrase, so that is no error.
 fn decode_utf16(bytes: &[u8]) -> Option<Zeroizing<String>> {
-    let (pairs, []) = bytes.as_chunks::<2>() else { return None };
-    let (mark, pairs) = pairs.split_first()?;
-    let to_unit = match mark {
-        [0xff, 0xfe] => u16::from_le_bytes,
-        [0xfe, 0xff] => u16::from_be_bytes,
-        _ => return None,
-    };
-    let text: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(to_unit)).collect();
-    text.ok().map(Zeroizing::new)
+    let (encoding, mark_bytes) = Encoding::for_bom(bytes)?;
+    if encoding == UTF_8 {
+        return None;
+    }
+    let text = encoding.decode_without_bom_handling_and_without_replacement(&bytes[mark_bytes..])?;
+    Some(Zeroizing::new(text.into_owned()))
 }
 
 /// How Windows saves Western European text by default.
@@ -76,6 +74,29 @@ mod tests {
             (b"\xff\xfe\x01", b"\xff\xfe\x01"),
         ] {
             assert_eq!(*visible(given), shown);
+        }
+    }
+
+    #[test]
+    fn unusual_files_give_the_passphrase_that_release_0_9_used() {
+        for (given, used) in [
+            (&b"\xff\xfe\x3d\xd8\x00\xde"[..], "😀".as_bytes()),
+            (b"\xff\xfe\0\0a\0", b"\0a"),
+            (b"\xff\xfe\xff\xfea\0", b"a"),
+            (b"\xff\xfe\xfe\xffa\0", "\u{fffe}a".as_bytes()),
+            (b"\xef\xbb\xbf\xef\xbb\xbfa", b"\xef\xbb\xbfa"),
+            (b"\xef\xbb\xbfK\xe4se\n", b"K\xe4se"),
+            (b"\xef\xbb\xbf\xff\xfea\0", b"\xff\xfea\0"),
+            (b"a\0b\0\n\0", b"a\0b\0\n\0"),
+            (b"\xff\xfea\0\n", b"\xff\xfea\0"),
+            (b"\xff\xfe\x3d\xd8a\0", b"\xff\xfe\x3d\xd8a\0"),
+            (b"\xfe\xff\0a\xd8\x3d", b"\xfe\xff\0a\xd8\x3d"),
+            (b"\xfe\xff\xde\x00", b"\xfe\xff\xde\x00"),
+        ] {
+            assert_eq!(*visible(given), used, "{given:?}");
+            let tried = variants(given);
+            assert_eq!(*tried[0], given);
+            assert!(tried.iter().any(|variant| **variant == used), "{given:?}");
         }
     }
 

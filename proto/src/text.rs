@@ -6,15 +6,15 @@ use std::fs::File;
 use std::io::{self, ErrorKind, Read};
 use std::path::Path;
 
+use encoding_rs::{Encoding, UTF_8};
+
 const BYTE_ORDER_MARK: char = '\u{feff}';
 
 /// No message quotes the content, which may be a secret.
 #[derive(Debug, thiserror::Error)]
 enum EncodingError {
-    #[error("UTF-32 is not supported; use UTF-8")]
-    Utf32,
-    #[error("the text looks like UTF-16 without a byte order mark; save it as UTF-8")]
-    NoByteOrderMark,
+    #[error("a NUL character, as in UTF-32 or in UTF-16 without a byte order mark; save the text as UTF-8")]
+    Nul,
     #[error("line {line}: invalid UTF-8; the file must be UTF-8 or UTF-16 text")]
     InvalidUtf8 { line: usize },
     #[error("invalid UTF-16")]
@@ -42,7 +42,8 @@ pub fn read_keeping_line_ends(from: impl Read, max_bytes: u64) -> io::Result<Str
     if bytes.len() as u64 > max_bytes {
         return Err(too_large(max_bytes));
     }
-    let mut text = decode(bytes).map_err(|error| io::Error::new(ErrorKind::InvalidData, error))?;
+    let mut text = decode(&bytes).map_err(|error| io::Error::new(ErrorKind::InvalidData, error))?;
+    // A program that kept the first mark as text may have added another.
     let mark_bytes = text.len() - text.trim_start_matches(BYTE_ORDER_MARK).len();
     text.drain(..mark_bytes);
     Ok(text)
@@ -57,23 +58,19 @@ fn too_large(max_bytes: u64) -> io::Error {
     io::Error::new(ErrorKind::FileTooLarge, format!("larger than the limit of {limit}"))
 }
 
-fn decode(bytes: Vec<u8>) -> Result<String, EncodingError> {
-    match bytes.as_slice() {
-        [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => Err(EncodingError::Utf32),
-        [0xff, 0xfe, ..] => decode_utf16(&bytes, u16::from_le_bytes),
-        [0xfe, 0xff, ..] => decode_utf16(&bytes, u16::from_be_bytes),
-        [0, 1..=255, 0, ..] | [1..=255, 0, _, 0, ..] => Err(EncodingError::NoByteOrderMark),
-        _ => String::from_utf8(bytes).map_err(|error| {
-            let valid = &error.as_bytes()[..error.utf8_error().valid_up_to()];
-            EncodingError::InvalidUtf8 { line: valid.split(|byte| *byte == b'\n').count() }
-        }),
+fn decode(bytes: &[u8]) -> Result<String, EncodingError> {
+    let (text, encoding, is_malformed) = UTF_8.decode(bytes);
+    if text.contains('\0') {
+        return Err(EncodingError::Nul);
     }
-}
-
-fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, EncodingError> {
-    let (pairs, []) = bytes.as_chunks::<2>() else { return Err(EncodingError::InvalidUtf16) };
-    let characters = char::decode_utf16(pairs.iter().copied().map(unit));
-    characters.collect::<Result<_, _>>().map_err(|_| EncodingError::InvalidUtf16)
+    if !is_malformed {
+        return Ok(text.into_owned());
+    }
+    if encoding != UTF_8 {
+        return Err(EncodingError::InvalidUtf16);
+    }
+    let valid = &bytes[..Encoding::utf8_valid_up_to(bytes)];
+    Err(EncodingError::InvalidUtf8 { line: valid.split(|byte| *byte == b'\n').count() })
 }
 
 #[cfg(test)]
@@ -96,6 +93,8 @@ mod tests {
     fn an_error_names_the_encoding() {
         for (bytes, cause) in [
             (&b"a\0:\0"[..], "without a byte order mark"),
+            (b"\0a\0\xe9", "without a byte order mark"),
+            (b"\xef\xbb\xbf\xef\xbf\xbd\n\n\xe9", "line 3: invalid UTF-8"),
             (b"a: 1\nb: caf\xe9", "line 2: invalid UTF-8"),
             (b"\xff\xfea\0b", "invalid UTF-16"),
             (b"\xff\xfe\x3d\xd8a\0", "invalid UTF-16"),

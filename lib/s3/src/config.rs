@@ -1,11 +1,11 @@
 //! Finds the server and the credentials where the AWS command line does.
 
 use std::fs::File;
-use std::io::{self, Read as _};
+use std::io;
 
 use object_store::aws::AmazonS3Builder;
 use trellis_model::s3::{Endpoint, InvalidAddress, Region};
-use trellis_model::yaml::encoding;
+use trellis_proto::text;
 
 use crate::profile::{self, Section};
 
@@ -169,13 +169,7 @@ fn load_profile(variable: &impl Fn(&str) -> Option<String>) -> Result<Section, C
 }
 
 fn read(path: &str) -> io::Result<String> {
-    let mut bytes = Vec::new();
-    File::open(path)?.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;
-    if bytes.len() as u64 > MAX_FILE_BYTES {
-        return Err(io::Error::other(format!("larger than the limit of {MAX_FILE_BYTES} bytes")));
-    }
-    let text = encoding::decode(bytes).map_err(io::Error::other)?;
-    Ok(text.trim_start_matches('\u{feff}').to_owned())
+    text::read_keeping_line_ends(File::open(path)?, MAX_FILE_BYTES)
 }
 
 #[cfg(test)]

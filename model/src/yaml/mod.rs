@@ -6,7 +6,6 @@
 
 mod build;
 pub mod compose;
-pub mod encoding;
 mod json;
 mod scalar;
 #[cfg(test)]

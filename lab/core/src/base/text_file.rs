@@ -1,8 +1,8 @@
 //! Reads a user's topology or scenario file, and the lab's own JSON files.
 
-use std::{fs::File, io::Read, path::Path};
+use std::{fs::File, io::ErrorKind, path::Path};
 
-use trellis_model::yaml::encoding;
+use trellis_proto::text;
 
 use crate::{Error, Result};
 
@@ -17,14 +17,13 @@ pub fn read(path: &Path) -> Result<String> {
 
 /// Like [`read`], with another limit than 1 MiB. The file may be empty.
 pub fn read_up_to(path: &Path, mebibytes: u64) -> Result<String> {
-    let invalid = |why: String| Error::Format { what: path.display().to_string(), why };
-    let (mut bytes, limit) = (Vec::new(), mebibytes << 20);
-    let read = File::open(path).and_then(|file| file.take(limit + 1).read_to_end(&mut bytes));
-    if read.map_err(Error::io(path.display().to_string()))? as u64 > limit {
-        return Err(invalid(format!("the file exceeds the limit of {mebibytes} MiB")));
-    }
-    let text = encoding::decode(bytes).map_err(|error| invalid(error.to_string()))?;
-    Ok(text.trim_start_matches('\u{feff}').to_owned())
+    let what = path.display().to_string();
+    let read = File::open(path).and_then(|file| text::read_keeping_line_ends(file, mebibytes << 20));
+    read.map_err(|error| match error.kind() {
+        ErrorKind::FileTooLarge => Error::format(what, format!("the file exceeds the limit of {mebibytes} MiB")),
+        ErrorKind::InvalidData => Error::format(what, error),
+        _ => Error::io(what)(error),
+    })
 }
 
 /// Comments and YAML's document markers do not count.
