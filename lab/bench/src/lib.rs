@@ -254,10 +254,8 @@ fn measure(
 
 /// Looks for a peer's program in `variable`, on `PATH`, and where `scripts/need bench` installs it.
 fn find_peer(program: &str, version: &str, variable: &str) -> Result<PathBuf> {
-    let path = env::var_os("PATH").unwrap_or_default();
-    let installed = env::home_dir().map(|home| home.join(format!(".cache/trellis/{program}-{version}/bin")));
-    let mut files = env::split_paths(&path).chain(installed).map(|directory| directory.join(program));
-    let found = env::var_os(variable).map(PathBuf::from).or_else(|| files.find(|file| file.is_file()));
+    let installed = env::home_dir().map(|home| home.join(format!(".cache/trellis/{program}-{version}/bin/{program}")));
+    let found = env::var_os(variable).map(PathBuf::from).or_else(|| which::which(program).ok()).or(installed);
     let how = format!("install micromamba and run make bench again, or set {variable}");
     found.filter(|file| file.is_file()).ok_or_else(|| Error::lacking(format!("no {program} on this machine"), how))
 }

@@ -316,9 +316,7 @@ impl Stage<'_> {
         let name = &self.backend.topology().name;
         let command = self.backend.command();
         println!("\nThe cluster is still running (context {}). Try:", self.backend.context());
-        let found =
-            std::env::var_os("PATH").is_some_and(|p| std::env::split_paths(&p).any(|d| d.join("trellis").exists()));
-        if !found {
+        if which::which("trellis").is_err() {
             println!("  export PATH={}:$PATH", self.bin_dir.display());
         }
         println!("  trellis get pods -o wide");

@@ -14,9 +14,9 @@ use crate::cluster::{Cluster, LIMIT, Ran, run};
 
 /// Finds a client. `scripts/test` passes the search path in a variable of its own, because sudo replaces PATH.
 pub fn find(name: &str) -> Result<PathBuf, String> {
-    let path = env::var_os("TRELLIS_CLIENTS_PATH").or_else(|| env::var_os("PATH")).unwrap_or_default();
-    let found = env::split_paths(&path).map(|dir| dir.join(name)).find(|path| path.is_file());
-    found.ok_or_else(|| format!("{name} is not installed (make test installs it if micromamba is on PATH)"))
+    let path = env::var_os("TRELLIS_CLIENTS_PATH").or_else(|| env::var_os("PATH"));
+    let found = which::which_in(name, path, ".");
+    found.map_err(|_| format!("{name} is not installed (make test installs it if micromamba is on PATH)"))
 }
 
 /// A home directory with the lab administrator's kubeconfig.

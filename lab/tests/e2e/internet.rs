@@ -183,5 +183,5 @@ pub fn repository() -> &'static Path {
 }
 
 pub fn find_program(name: &str) -> Option<PathBuf> {
-    std::env::split_paths(SYSTEM_PATH).map(|dir| dir.join(name)).find(|path| path.is_file())
+    which::which_in(name, Some(SYSTEM_PATH), "/").ok()
 }

@@ -3,7 +3,6 @@
 //! The volume's data is the directory `data` inside the file system. That hides `lost+found` from Pods, and a path to
 //! the data does not exist while the image is not mounted.
 
-use std::ffi::OsStr;
 use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -22,7 +21,7 @@ use super::store::{
 
 const LOOP_CONTROL: &str = "/dev/loop-control";
 /// A service's `PATH` does not always have these.
-const TOOL_DIRECTORIES: [&str; 2] = ["/usr/sbin", "/sbin"];
+const TOOL_DIRECTORIES: &str = ":/usr/sbin:/sbin";
 /// Images grow in whole steps, because ext4 rounds its size down to blocks and pages.
 const SIZE_STEP_BYTES: u64 = 64 << 10;
 /// Smaller file systems get 1 KiB blocks, with which the smallest journal takes 1 MiB instead of 4.
@@ -152,8 +151,9 @@ impl DiskImage {
     }
 
     fn run(&self, tool: &'static str, arguments: &[&str], highest_success: i32) -> Result<(), StoreError> {
-        let search_path = std::env::var_os("PATH").unwrap_or_default();
-        let program = find_tool(tool, &search_path).ok_or(StoreError::ToolMissing(tool))?;
+        let mut search_path = std::env::var_os("PATH").unwrap_or_default();
+        search_path.push(TOOL_DIRECTORIES);
+        let program = which::which_in(tool, Some(search_path), "/").map_err(|_| StoreError::ToolMissing(tool))?;
         let output = Command::new(&program).args(arguments).arg(&self.file).stdin(Stdio::null()).output();
         let output = output.map_err(io_error("run", &program))?;
         if output.status.code().is_some_and(|code| code <= highest_success) {
@@ -163,12 +163,6 @@ impl DiskImage {
         let message = text.split_whitespace().take(60).collect::<Vec<_>>().join(" ");
         Err(StoreError::ToolFailed { tool, status: output.status, message })
     }
-}
-
-fn find_tool(tool: &str, search_path: &OsStr) -> Option<PathBuf> {
-    let directories =
-        std::env::split_paths(search_path).chain(TOOL_DIRECTORIES.iter().map(|dir| Path::new(dir).into()));
-    directories.map(|directory| directory.join(tool)).find(|program| program.is_file())
 }
 
 fn image_bytes(capacity: u64) -> u64 {

@@ -1,8 +1,8 @@
 //! The data of released programs (see `tests/fixtures/README.md`), damaged files, and installed programs.
 
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::{env, fs};
 
 use tempfile::TempDir;
 
@@ -28,7 +28,5 @@ pub fn flip_bits(path: &Path, offset: usize, mask: u8) {
 
 /// Finds the browser on `PATH`, under either name that distributions give it.
 pub fn chromium() -> Option<PathBuf> {
-    let path = env::var_os("PATH")?;
-    let in_directory = |directory: PathBuf| ["chromium", "chromium-browser"].map(|name| directory.join(name));
-    env::split_paths(&path).flat_map(in_directory).find(|program| program.is_file())
+    which::which("chromium").or_else(|_| which::which("chromium-browser")).ok()
 }

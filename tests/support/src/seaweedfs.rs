@@ -26,9 +26,8 @@ pub struct SeaweedFs {
 }
 
 pub fn program() -> Option<PathBuf> {
-    let installed = Path::new(&env::var_os("HOME")?).join(".cache/trellis/seaweedfs-4.18/bin");
-    let path = env::var_os("PATH").unwrap_or_default();
-    [installed].into_iter().chain(env::split_paths(&path)).map(|dir| dir.join("weed")).find(|file| file.is_file())
+    let installed = Path::new(&env::var_os("HOME")?).join(".cache/trellis/seaweedfs-4.18/bin/weed");
+    which::which(installed).or_else(|_| which::which("weed")).ok()
 }
 
 /// Runs the program that follows without the caller's credentials and proxies, in the network namespace of a process.

@@ -50,8 +50,8 @@ pub enum RunError {
 
 /// Whether the program is on `PATH`.
 pub fn is_installed(program: &str) -> bool {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    std::env::split_paths(&path).any(|dir| dir.join(format!("{program}{}", std::env::consts::EXE_SUFFIX)).is_file())
+    // On Windows, `Command` runs no script that `PATHEXT` would find.
+    which::which(format!("{program}{}", std::env::consts::EXE_SUFFIX)).is_ok()
 }
 
 /// The command that builds the kustomization in `dir`, if kustomize or kubectl is installed.

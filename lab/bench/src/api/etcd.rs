@@ -82,9 +82,7 @@ impl Etcd {
     /// Starts three members with their data in the lab's folder, each in a cgroup of the lab like a node: they end
     /// with it, however this process ends.
     pub fn start(lab: &Namespaces, lab_exe: &Path) -> Result<Self> {
-        let installed =
-            std::env::var_os("PATH").is_some_and(|p| std::env::split_paths(&p).any(|d| d.join("etcd").exists()));
-        if !installed {
+        if which::which("etcd").is_err() {
             return Err(Error::lacking("no etcd on this machine", "apt-get install etcd-server"));
         }
         let data = lab.layout().root.join("etcd");

@@ -3,12 +3,9 @@
 //! From before a node is switched off until it is on again, the journal has a link from its name to the command.
 
 use std::{
-    env, fs,
+    fs,
     io::{Read, Seek},
-    os::unix::{
-        fs::{PermissionsExt, symlink},
-        process::CommandExt,
-    },
+    os::unix::{fs::symlink, process::CommandExt},
     path::{Path, PathBuf},
     process::{Command, Stdio},
     time::Duration,
@@ -34,15 +31,8 @@ const JOURNAL: &str = "powered-off";
 
 /// The program's absolute path, because a cleanup may run in another directory.
 pub(super) fn locate(program: &Path) -> Result<PathBuf> {
-    let mut candidates = vec![program.to_owned()];
-    if program.components().count() == 1 {
-        candidates = env::split_paths(&env::var_os("PATH").unwrap_or_default()).map(|dir| dir.join(program)).collect();
-    }
-    let is_executable =
-        |path: &PathBuf| path.metadata().is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0);
-    let found = candidates.into_iter().find(is_executable).and_then(|path| std::path::absolute(path).ok());
     let why = "no such executable file; it takes one program, without arguments";
-    found.ok_or_else(|| Error::format(format!("--power-command {}", program.display()), why))
+    which::which(program).map_err(|_| Error::format(format!("--power-command {}", program.display()), why))
 }
 
 pub(super) struct Switch<'a> {

@@ -52,8 +52,6 @@ pub(crate) fn start_helpers(lab: &Namespaces, underlay_pid: i32) -> Result<()> {
 
 /// Finds a program, which Debian's package of the same name installs, for the feature `user`.
 pub(crate) fn find_program(name: &str, user: &str) -> Result<PathBuf> {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let found = std::env::split_paths(&path).map(|dir| dir.join(name)).find(|p| p.is_file());
     let how = format!("install it (`apt-get install {name}`)");
-    found.ok_or_else(|| Error::lacking(format!("{user} needs {name}, which is not on the PATH"), how))
+    which::which(name).map_err(|_| Error::lacking(format!("{user} needs {name}, which is not on the PATH"), how))
 }
