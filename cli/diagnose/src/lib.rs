@@ -34,6 +34,7 @@ use self::judge::Subject;
 pub use self::report::{Finding, Origin, Report, shows_failure};
 pub use self::summary::{Problem, Survey};
 pub use self::survey::{Scope, survey};
+pub use self::text::quoted;
 pub use self::url::{Url, UrlError};
 
 /// Why there is no diagnosis.

@@ -20,13 +20,15 @@ pub(crate) fn is_unprintable(c: char) -> bool {
     c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// One shell word. It has no line break, and no backtick that would end the command in a fix.
-pub(crate) fn quoted(word: &str) -> String {
-    if !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "/._-:+,@".contains(c)) {
-        return word.to_owned();
-    }
-    if !word.contains(|c| c == '`' || is_unprintable(c)) {
-        return format!("'{}'", word.replace('\'', r"'\''"));
+/// One shell word of a command that is shown to the user.
+///
+/// It has no control character, which `shlex` would pass to the terminal, and no backtick that would end the command in
+/// a fix.
+pub fn quoted(word: &str) -> String {
+    if !word.contains(|c| c == '`' || is_unprintable(c))
+        && let Ok(quoted) = shlex::try_quote(word)
+    {
+        return quoted.into_owned();
     }
     // With no quote inside, it is one word also for a shell that lacks $'...'.
     let escape = |byte: u8| match byte {

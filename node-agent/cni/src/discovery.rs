@@ -11,7 +11,6 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use crate::config::{self, List, Plugin};
-use crate::plugin::shell_quote;
 
 /// It replaces the extension of the other network's list, and `-` sorts before `.`.
 const LINK_SUFFIX: &str = "-trellis-link";
@@ -60,14 +59,14 @@ pub(crate) fn sync_wrappers(dir: &Path, others: &[PathBuf]) -> io::Result<()> {
     let _held = EXCLUSIVE.lock().unwrap_or_else(PoisonError::into_inner);
     for entry in regular_files(dir).filter(|entry| is_wrapper(&entry.path())) {
         let plugin = others.iter().map(|other| other.join(entry.file_name())).find(|plugin| plugin.is_file());
-        if plugin.map(|plugin| wrapper(&plugin)) != Some(fs::read_to_string(entry.path())?) {
+        if plugin.map(|plugin| wrapper(&plugin)).transpose()? != Some(fs::read_to_string(entry.path())?) {
             fs::remove_file(entry.path())?;
         }
     }
     for plugin in others.iter().flat_map(|other| regular_files(other)) {
         let path = dir.join(plugin.file_name());
         if fs::symlink_metadata(&path).is_err() {
-            trellis_atomic_file::write(&path, wrapper(&plugin.path()).as_bytes(), 0o755)?;
+            trellis_atomic_file::write(&path, wrapper(&plugin.path())?.as_bytes(), 0o755)?;
         }
     }
     Ok(())
@@ -77,8 +76,10 @@ fn regular_files(dir: &Path) -> impl Iterator<Item = fs::DirEntry> {
     fs::read_dir(dir).into_iter().flatten().flatten().filter(|entry| entry.path().is_file())
 }
 
-fn wrapper(plugin: &Path) -> String {
-    format!("{WRAPPER_HEADER}exec {} \"$@\"\n", shell_quote(&plugin.to_string_lossy()))
+fn wrapper(plugin: &Path) -> io::Result<String> {
+    let path = plugin.to_string_lossy();
+    let word = shlex::try_quote(&path).map_err(io::Error::other)?;
+    Ok(format!("{WRAPPER_HEADER}exec {word} \"$@\"\n"))
 }
 
 fn is_wrapper(path: &Path) -> bool {
@@ -127,7 +128,7 @@ mod tests {
         }
         let read = |name| fs::read_to_string(first.path().join(name)).unwrap_or_default();
         sync_wrappers(first.path(), &[second.path().to_owned()]).unwrap();
-        assert!(read("macvlan").ends_with(&format!("exec '{}/macvlan' \"$@\"\n", second.path().display())));
+        assert!(read("macvlan").ends_with(&format!("exec {}/macvlan \"$@\"\n", second.path().display())));
         sync_wrappers(first.path(), &[]).unwrap();
         assert_eq!(["tuning", "macvlan"].map(read), ["program", ""]);
     }

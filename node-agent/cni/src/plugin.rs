@@ -72,8 +72,11 @@ pub fn install(settings: &Settings, command: &[&Path]) -> Result<(), Error> {
         write(&list, &format!("{:#}\n", default_list()), 0o644)?;
     }
     // A regular file, because Multus looks for it from a container, where a link would dangle.
-    let words: Vec<String> = command.iter().map(|word| shell_quote(&word.to_string_lossy())).collect();
-    write(&program(settings), &format!("#!/bin/sh\nexec {}\n", words.join(" ")), 0o755)?;
+    let words = Vec::from_iter(command.iter().map(|word| word.to_string_lossy()));
+    let program = program(settings);
+    let line = shlex::try_join(words.iter().map(|word| &**word)).map_err(std::io::Error::other);
+    let line = line.map_err(Error::io(&program))?;
+    write(&program, &format!("#!/bin/sh\nexec {line}\n"), 0o755)?;
     discovery::link_list(&settings.conf_dir).map_err(Error::io(&settings.conf_dir))
 }
 
@@ -107,10 +110,6 @@ fn write(path: &Path, content: &str, mode: u32) -> Result<(), Error> {
     std::fs::create_dir_all(trellis_atomic_file::directory_of(path))
         .and_then(|()| trellis_atomic_file::write(path, content.as_bytes(), mode))
         .map_err(Error::io(path))
-}
-
-pub(crate) fn shell_quote(word: &str) -> String {
-    format!("'{}'", word.replace('\'', r"'\''"))
 }
 
 /// Acts as the plugin. `pods_dir` holds the Pods' directories.

@@ -223,7 +223,7 @@ fn a_default_list_that_a_mesh_changed_is_kept() {
     let node = Node::new(&[]);
     let settings = &node.runtime.settings;
     plugin::install(settings, &[Path::new("/it's"), Path::new("cni-plugin")]).unwrap();
-    assert_eq!(node.read("trellis"), "#!/bin/sh\nexec '/it'\\''s' 'cni-plugin'\n");
+    assert_eq!(node.read("trellis"), "#!/bin/sh\nexec \"/it's\" cni-plugin\n");
     plugin::uninstall(settings).unwrap();
     assert!(!node.path("trellis").exists() && !node.path("zz-trellis.conflist").exists());
 

@@ -60,8 +60,9 @@ fn commands(zones: &str, default_zone: &str, family: IpFamily) -> Vec<String> {
         let everyone = (drops && admits_nothing && zone != default_zone).then_some(&*any_source);
         let rules = lines.into_iter().filter_map(ban).chain(everyone).map(|matches| format!("{matches} {MARK}"));
         for rule in rules.filter(|rule| !text.contains(rule)) {
-            let quoted = rule.replace('\'', r"'\''");
-            commands.push(format!("firewall-cmd --permanent --zone={zone} --add-rich-rule='{quoted}'"));
+            // Only a NUL cannot be quoted, and firewalld has none in its rules.
+            let Ok(quoted) = shlex::try_quote(&rule) else { continue };
+            commands.push(format!("firewall-cmd --permanent --zone={zone} --add-rich-rule={quoted}"));
         }
     }
     commands

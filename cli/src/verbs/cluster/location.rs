@@ -44,13 +44,8 @@ impl LocationExt for Location {
         if matches!(self, Self::File(_)) && text.starts_with('-') {
             text.insert_str(0, "./");
         }
-        shell_quoted(&text)
+        trellis_diagnose::quoted(&text)
     }
-}
-
-pub(crate) fn shell_quoted(text: &str) -> String {
-    let is_plain = text.chars().all(|c| c.is_ascii_alphanumeric() || "/.:_-+@%,".contains(c));
-    if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }
 
 #[cfg(test)]
@@ -61,8 +56,11 @@ mod tests {
 
     #[test]
     fn a_suggested_command_quotes_the_location() {
-        let locations = ["-", "-x", "s3://abc/x.backup", "it's $(x)", "restic:/r#x.backup"];
+        let locations = ["-", "-x", "s3://abc/x.backup", "it's $(x)", "restic:/r#x.backup", "a\x1b"];
         let arguments = locations.map(|text| Location::from(OsString::from(text)).argument());
-        assert_eq!(arguments, ["-", "./-x", "s3://abc/x.backup", r"'it'\''s $(x)'", "'restic:/r#x.backup'"]);
+        assert_eq!(
+            arguments,
+            ["-", "./-x", "s3://abc/x.backup", r#""it's "'$(x)'"#, "'restic:/r#x.backup'", r"$'a\033'"]
+        );
     }
 }

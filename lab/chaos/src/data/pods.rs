@@ -21,10 +21,7 @@ use trellis_model::{
     },
 };
 
-use super::{
-    program::{Program, quote},
-    secrets::Lookup,
-};
+use super::{program::Program, secrets::Lookup};
 use crate::{
     Error, Result,
     backend::context::guard,
@@ -95,8 +92,9 @@ pub(super) fn client_pod(check: &DataCheck, program: Program, token: &str, looku
     });
     let resources = resources(&lookup.list::<ResourceQuota>("")?);
 
+    let token_word = shlex::try_quote(token).map_err(|error| Error::format("the token", error))?;
     let script =
-        format!("_port={PORT}\n_token={}\n{}{}", quote(token), program.functions, include_str!("scripts/client.sh"));
+        format!("_port={PORT}\n_token={token_word}\n{}{}", program.functions, include_str!("scripts/client.sh"));
     let tools = json!({"name": "tools", "mountPath": TOOLS});
     let install = json!({
         "name": "install", "image": web::IMAGE, "imagePullPolicy": "IfNotPresent",

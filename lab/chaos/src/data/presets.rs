@@ -11,10 +11,7 @@ use trellis_model::k8s_openapi::{
     apimachinery::pkg::util::intstr::IntOrString,
 };
 
-use super::{
-    program::{Program, quote},
-    secrets::Lookup,
-};
+use super::{program::Program, secrets::Lookup};
 use crate::{
     Error, Result,
     driver::{Driver, Server},
@@ -170,7 +167,7 @@ pub(super) fn program(check: &DataCheck, preset: &Preset, lookup: &impl Lookup) 
         Server { kind, model, name, keys, has_large_values, port, is_headless, is_sentinel, options, probe_timeout };
     Ok(Program {
         image: image.to_owned(),
-        functions: [&variables(check, preset, &server), include_str!("scripts/preset.sh"), script.unwrap_or("")]
+        functions: [&variables(check, preset, &server)?, include_str!("scripts/preset.sh"), script.unwrap_or("")]
             .concat(),
         driver: if uses_etcdctl { Driver::Commands } else { Driver::Preset(server) },
         env: login(check, preset, &container, lookup)?,
@@ -180,7 +177,7 @@ pub(super) fn program(check: &DataCheck, preset: &Preset, lookup: &impl Lookup) 
 }
 
 /// The assignments that precede the preset's scripts.
-fn variables(check: &DataCheck, preset: &Preset, server: &Server) -> String {
+fn variables(check: &DataCheck, preset: &Preset, server: &Server) -> Result<String> {
     let variables = [
         ("_service", format!("{}.{}.svc", preset.service, check.namespace)),
         ("_service_port", server.port.to_string()),
@@ -189,12 +186,16 @@ fn variables(check: &DataCheck, preset: &Preset, server: &Server) -> String {
         ("_name", check.slug()),
         ("_model", check.model.to_string()),
     ];
-    let mut script: String = variables.iter().map(|(name, value)| format!("{name}={}\n", quote(value))).collect();
+    let mut script = String::new();
+    for (name, value) in variables {
+        let word = shlex::try_quote(&value).map_err(|error| Error::format(name.trim_start_matches('_'), error))?;
+        script += &format!("{name}={word}\n");
+    }
     // The client program's own variable is last in the list, and takes precedence.
     if let Some(own) = conventions(preset.kind).passwords.iter().rfind(|name| check.env.contains_key(**name)) {
         script += &format!("{PASSWORD}=${{{PASSWORD}:-${own}}}\n");
     }
-    script
+    Ok(script)
 }
 
 fn service_port<'a>(service: &'a Service, given: Option<u16>, known: &Conventions) -> Option<&'a ServicePort> {
@@ -353,7 +354,7 @@ mod tests {
         ]);
         let program = derive("preset = 'postgres'\nservice = 'db'", &service, &containers).unwrap();
         assert_eq!(program.image, "spilo");
-        assert!(program.functions.contains("_service_port='80'"));
+        assert!(program.functions.contains("_service_port=80\n"));
         assert_eq!(json!(program.env[0]), json!({"name": USER, "value": "app"}));
         assert_eq!(
             json!(program.env[1])["valueFrom"]["secretKeyRef"],
@@ -362,7 +363,7 @@ mod tests {
 
         let headless = json!({"clusterIP": "None", "ports": service["ports"]});
         let program = derive("preset = 'postgres'\nservice = 'db'", &headless, &containers).unwrap();
-        assert!(program.functions.contains("_service_port='6432'"));
+        assert!(program.functions.contains("_service_port=6432\n"));
     }
 
     #[test]

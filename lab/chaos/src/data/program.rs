@@ -31,7 +31,7 @@ impl Program {
             ("delete", commands.delete.as_ref()),
         ];
         let workload = match &commands.image {
-            ClientImage::Named(image) => return Ok(Self::of_user(check, image, &functions)),
+            ClientImage::Named(image) => return Self::of_user(check, image, &functions),
             ClientImage::Of(workload) => workload,
         };
         let pods = lookup.list::<Pod>("")?;
@@ -44,7 +44,7 @@ impl Program {
         let chosen = spec.containers.iter().find(|container| Some(container.name.as_str()) == default);
         let container = chosen.or(spec.containers.first()).ok_or_else(missing)?;
 
-        let mut program = Self::of_user(check, text(&container.image), &functions);
+        let mut program = Self::of_user(check, text(&container.image), &functions)?;
         // The others describe the workload's own Pod.
         let is_portable = |variable: &&EnvVar| {
             variable
@@ -58,41 +58,39 @@ impl Program {
         Ok(program)
     }
 
-    pub(crate) fn of_process(check: &DataCheck, process: &Process) -> Self {
+    pub(crate) fn of_process(check: &DataCheck, process: &Process) -> Result<Self> {
         let functions = [("setup", process.setup.as_ref()), ("client", Some(&process.command))];
-        Self { driver: Driver::JsonLines, ..Self::of_user(check, &process.image, &functions) }
+        Ok(Self { driver: Driver::JsonLines, ..Self::of_user(check, &process.image, &functions)? })
     }
 
-    fn of_user(check: &DataCheck, image: &str, functions: &[(&str, Option<&Vec<String>>)]) -> Self {
+    fn of_user(check: &DataCheck, image: &str, functions: &[(&str, Option<&Vec<String>>)]) -> Result<Self> {
         let mut variables: Vec<&str> = check.env.keys().map(String::as_str).chain(["VALUE"]).collect();
         variables.extend((check.workload.keys > 1).then_some("KEY"));
-        let line = |words: &Vec<String>| {
-            let words: Vec<String> = words.iter().map(|word| expand(word, &variables)).collect();
-            format!("run {}", words.join(" "))
-        };
-        let definitions = functions
-            .iter()
-            .map(|(name, words)| format!("do_{name}() {{ {}; }}\n", words.map_or(":".to_owned(), line)));
+        let mut definitions = String::new();
+        for (name, words) in functions {
+            let mut line = String::from(if words.is_some() { "run" } else { ":" });
+            for word in words.iter().copied().flatten() {
+                line += &format!(" {}", expand(word, &variables).map_err(|error| Error::format(name, error))?);
+            }
+            definitions += &format!("do_{name}() {{ {line}; }}\n");
+        }
         let secret = check.secret.clone().map(|name| SecretEnvSource { name, optional: None });
         let source = secret.map(|secret| EnvFromSource { secret_ref: Some(secret), ..EnvFromSource::default() });
-        Self {
+        Ok(Self {
             image: image.to_owned(),
-            functions: definitions.collect(),
+            functions: definitions,
             env_from: Vec::from_iter(source),
             ..Self::default()
-        }
+        })
     }
 }
 
-/// One shell word with exactly this text.
-pub(super) fn quote(text: &str) -> String {
-    format!("'{}'", text.replace('\'', r"'\''"))
-}
-
-/// Like [`quote`], but `$(NAME)` stands for one of the variables, as in a container's command.
-fn expand(word: &str, variables: &[&str]) -> String {
-    let substitute = |quoted: String, name: &&str| quoted.replace(&format!("$({name})"), &format!("'\"${{{name}}}\"'"));
-    variables.iter().fold(quote(word), substitute)
+/// One shell word, in which `$(NAME)` stands for one of the variables, as in a container's command.
+fn expand(word: &str, variables: &[&str]) -> Result<String, shlex::QuoteError> {
+    let Some((name, others)) = variables.split_first() else { return Ok(shlex::try_quote(word)?.into_owned()) };
+    let reference = format!("$({name})");
+    let pieces: Vec<String> = word.split(&reference).map(|piece| expand(piece, others)).collect::<Result<_, _>>()?;
+    Ok(pieces.join(&format!("\"${{{name}}}\"")))
 }
 
 #[cfg(test)]
@@ -105,9 +103,10 @@ mod tests {
     #[test]
     fn arguments_reach_the_program_unchanged_except_for_known_variables() {
         let words = ["", "it's", "a \"b\"\n*", "$VALUE `id` $(id) \\", "k/$(VALUE)/$(NAME)"];
-        let line: Vec<String> = words.iter().map(|word| expand(word, &["VALUE", "NAME"])).collect();
+        let line: Vec<String> = words.iter().map(|word| expand(word, &["VALUE", "NAME"]).unwrap()).collect();
         let script = format!("printf '%s|' {}", line.join(" "));
         let output = Command::new("sh").args(["-c", &script]).env("VALUE", "7").env("NAME", "x 'y").output().unwrap();
         assert_eq!(String::from_utf8(output.stdout).unwrap(), words[..4].join("|") + "|k/7/x 'y|");
+        assert!(expand("$(VALUE)\0", &["VALUE"]).is_err());
     }
 }

@@ -14,6 +14,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Status;
 use trellis_backup::format::Volume;
+use trellis_diagnose::quoted;
 use trellis_model::k8s_openapi::api::core::v1::Pod;
 use trellis_model::names;
 use trellis_proto::api::backup_volume_end::State;
@@ -26,7 +27,7 @@ use trellis_proto::api::{NamespaceRestoreOptions, NamespaceRestorePlan, VerifyNa
 use self::client::{Client, Outcome};
 use self::report::Report;
 use super::left_out::bullets;
-use super::location::{LocationExt as _, shell_quoted};
+use super::location::LocationExt as _;
 use super::restore_volumes::checks::{self, Placement};
 use super::restore_volumes::{self, Archives, Target};
 use super::{missing_images, prompt, restore_status};
@@ -135,8 +136,8 @@ impl Request<'_> {
         words.extend(self.objects_only.then(|| "--objects-only".to_owned()));
         words.extend(self.allow_partial.then(|| "--allow-partial".to_owned()));
         words.extend(self.volume_args.mappings());
-        words.extend(global.config.iter().map(|path| format!("--config {}", shell_quoted(&path.to_string_lossy()))));
-        words.extend(global.context.iter().map(|name| format!("--context {}", shell_quoted(name))));
+        words.extend(global.config.iter().map(|path| format!("--config {}", quoted(&path.to_string_lossy()))));
+        words.extend(global.context.iter().map(|name| format!("--context {}", quoted(name))));
         words.join(" ")
     }
 

@@ -232,7 +232,8 @@ impl Writer<'_> {
     fn page_advice(&self, kill: &Kill) -> String {
         let unaccepted = kill.changed_pages.difference(&self.rules.accepted_pages);
         let names = unaccepted.map(|index| &self.report.input.checks[*index].spec.name);
-        let flags = join(names.map(|name| format!("--accept '{}'", name.replace('\'', r"'\''"))));
+        let words = names.filter_map(|name| shlex::try_quote(name).ok());
+        let flags = join(words.map(|word| format!("--accept {word}")));
         if flags.is_empty() || kill.status != Status::Failed {
             return String::new();
         }

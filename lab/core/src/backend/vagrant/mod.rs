@@ -324,11 +324,6 @@ fn off(node: &str) -> Error {
     Error::Off { node: node.to_owned(), lab: OPTION.to_owned() }
 }
 
-/// One word of a shell.
-fn quoted(word: &str) -> String {
-    format!("'{}'", word.replace('\'', r"'\''"))
-}
-
 impl Backend for Vagrant {
     fn topology(&self) -> &Topology {
         &self.topology
@@ -507,9 +502,10 @@ impl Backend for Vagrant {
             Power::Paused => return Err(Error::Paused { node: node.to_owned(), lab: OPTION.to_owned() }),
         }
         self.learn_ssh_if_unknown(node)?;
-        let env = env.iter().map(|(k, v)| quoted(&format!("{k}={v}")));
-        let words = ["sudo", "env"].map(str::to_owned).into_iter().chain(env).chain(argv.iter().map(|w| quoted(w)));
-        self.ssh(node, &words.collect::<Vec<_>>().join(" "))
+        let variables = Vec::from_iter(env.iter().map(|(name, value)| format!("{name}={value}")));
+        let words = variables.iter().map(String::as_str).chain(argv.iter().copied());
+        let line = shlex::try_join(words).map_err(|error| Error::format("the command", error))?;
+        self.ssh(node, &format!("sudo env {line}"))
     }
 
     fn start_daemon(&self, node: &str, daemon: DaemonSpec) -> Result<()> {

@@ -4,7 +4,7 @@ use std::{fs, path::Path};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Vagrant, quoted};
+use super::Vagrant;
 use crate::{
     Error, Result,
     backend::{
@@ -78,7 +78,8 @@ impl Vagrant {
             return Ok(());
         }
         self.check_nbd(node)?;
-        let unit = quoted(&plugin_unit(&self.client_program(node)?));
+        let unit = plugin_unit(&self.client_program(node)?);
+        let unit = shlex::try_quote(&unit).map_err(|error| Error::format(&name, error))?;
         let install = format!("printf '%s\\n' {unit} >/etc/systemd/system/{name}; systemctl enable --now {name}; sync");
         self.as_root(node, &install).map(drop)
     }

@@ -122,8 +122,3 @@ fn daemons_are_read_from_systemd() {
     let absent = "Result=success NRestarts=0 MainPID=0 ActiveState=inactive ConditionResult=no control-plane";
     assert!(daemon_of(absent).is_none());
 }
-
-#[test]
-fn words_survive_the_shell() {
-    assert_eq!(quoted("it's $HOME"), r"'it'\''s $HOME'");
-}
