@@ -246,7 +246,8 @@ mod tests {
         let text = "[[check]]\nhttp = 'http://ledger/'\nheaders = { A = 'Bearer probe-token-90210', B = 'plain' }";
         let shareable = Shareable::of(&toml::from_str(text).unwrap());
         let saved = shareable.document.to_toml();
-        assert!(saved.contains(r#"{ A = { variable = "TRELLIS_CHECK_1_A" }, B = "plain" }"#), "{saved}");
+        assert!(saved.contains(r#"variable = "TRELLIS_CHECK_1_A""#) && saved.contains(r#"B = "plain""#), "{saved}");
+        assert!(!saved.contains("probe-token"), "{saved}");
         let scenario = shareable.document.generated(&Topology::simple("lab", 1, 1).unwrap()).unwrap();
         let Probe::Request(request) = &scenario.checks[0].probe else { panic!("not a request") };
         assert_eq!(credentials::add_to(request).http.unwrap().headers["A"], "Bearer probe-token-90210");

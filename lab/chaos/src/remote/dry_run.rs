@@ -21,10 +21,7 @@ use crate::{
     faults::dns_server,
     report::printable,
     runner,
-    scenario::{
-        Action, Check, Probe, Scenario,
-        document::{self, Document},
-    },
+    scenario::{Action, Check, Probe, Scenario, document},
 };
 
 const DURING_DRAIN: &str =
@@ -144,8 +141,7 @@ fn checks(scenario: &Scenario) -> Vec<String> {
 }
 
 fn faults(context: &KubeContext, scenario: &Scenario) -> Vec<String> {
-    let one_line = |table: &toml::Table| Vec::from_iter(Document(table.clone()).to_toml().lines()).join(", ");
-    let mut lines: Vec<String> = scenario.document.tables("fault").map(one_line).collect();
+    let mut lines: Vec<String> = scenario.document.tables("fault").map(document::inline).collect();
     let explores_nodes = lines.is_empty() && !scenario.resilience;
     if lines.is_empty() {
         lines

@@ -1,8 +1,8 @@
 //! A scenario as the TOML that it was read from, which replay and shrink edit and write again.
 
-use std::{fmt::Write, path::PathBuf, time::Duration};
+use std::{path::PathBuf, time::Duration};
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 use toml::{Table, Value};
 
 use super::Scenario;
@@ -53,24 +53,8 @@ impl Document {
 
     /// Plain keys, then checks, faults and expectations, as in the shipped examples.
     pub fn to_toml(&self) -> String {
-        let is_list_of_tables = |value: &Value| {
-            value.as_array().is_some_and(|items| !items.is_empty() && items.iter().all(Value::is_table))
-        };
-        let (lists, others): (Vec<_>, Vec<_>) = self.0.iter().partition(|(_, value)| is_list_of_tables(value));
-        let (tables, plain): (Vec<_>, Vec<_>) = others.into_iter().partition(|(_, value)| value.is_table());
-        let mut text = String::new();
-        write_keys(&mut text, plain);
-        for (name, _) in lists {
-            for table in self.tables(name) {
-                let _ = writeln!(text, "\n[[{}]]", key(name));
-                write_keys(&mut text, table.iter().collect());
-            }
-        }
-        for (name, table) in tables {
-            let _ = writeln!(text, "\n[{}]", key(name));
-            write_keys(&mut text, table.as_table().into_iter().flatten().collect());
-        }
-        text
+        // Every table can be written.
+        toml::to_string(&Ordered(&self.0.clone().into())).unwrap_or_default()
     }
 }
 
@@ -90,35 +74,28 @@ pub fn strings(value: &Value) -> Vec<&str> {
     }
 }
 
-fn write_keys(text: &mut String, mut entries: Vec<(&String, &Value)>) {
-    let rank = |name: &str| LEADING_KEYS.iter().position(|leading| *leading == name).unwrap_or(LEADING_KEYS.len());
-    entries.sort_by_key(|(name, _)| rank(name));
-    for (name, value) in entries {
-        let _ = writeln!(text, "{} = {}", key(name), inline(value));
-    }
+/// As in `{ kind = "kill", node = "n1" }`.
+pub fn inline(table: &Table) -> String {
+    let mut text = String::new();
+    // Every table can be written.
+    let _ = Ordered(&table.clone().into()).serialize(toml::ser::ValueSerializer::new(&mut text));
+    text
 }
 
-fn key(name: &str) -> String {
-    let is_bare = !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_'));
-    if is_bare { name.to_owned() } else { quoted(name) }
-}
+/// Serializes each table with its [`LEADING_KEYS`] first and its subtables last.
+struct Ordered<'a>(&'a Value);
 
-/// JSON's escapes are valid in TOML, which also forbids a literal DEL.
-fn quoted(text: &str) -> String {
-    serde_json::Value::from(text).to_string().replace('\u{7f}', "\\u007f")
-}
-
-fn inline(value: &Value) -> String {
-    match value {
-        Value::String(text) => quoted(text),
-        Value::Integer(number) => number.to_string(),
-        Value::Float(number) => format!("{number:?}"),
-        Value::Boolean(flag) => flag.to_string(),
-        Value::Datetime(time) => time.to_string(),
-        Value::Array(items) => format!("[{}]", items.iter().map(inline).collect::<Vec<_>>().join(", ")),
-        Value::Table(table) => {
-            let entry = |(name, value): (&String, &Value)| format!("{} = {}", key(name), inline(value));
-            format!("{{ {} }}", table.iter().map(entry).collect::<Vec<_>>().join(", "))
+impl Serialize for Ordered<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let rank = |name: &str| LEADING_KEYS.iter().position(|leading| *leading == name).unwrap_or(LEADING_KEYS.len());
+        match self.0 {
+            Value::Array(items) => serializer.collect_seq(items.iter().map(Ordered)),
+            Value::Table(table) => {
+                let mut entries = Vec::from_iter(table);
+                entries.sort_by_key(|(name, value)| (value.is_table(), rank(name)));
+                serializer.collect_map(entries.into_iter().map(|(name, value)| (name, Ordered(value))))
+            }
+            other => other.serialize(serializer),
         }
     }
 }
@@ -150,7 +127,9 @@ mod tests {
         let stored: Document = serde_json::from_str(&serde_json::to_string(&document).unwrap()).unwrap();
         let written = stored.to_toml();
         assert_eq!(Document(toml::from_str(&written).unwrap()), document, "{written}");
-        assert!(written.contains("\n[[fault]]\nkind = \"kill\"\nnode = { command"), "{written}");
+        assert!(written.contains("\n[[fault]]\nkind = \"kill\"\nduration = \"1s\"\n"), "{written}");
+        let fault = inline(document.tables("fault").next().unwrap());
+        assert!(fault.starts_with(r#"{ kind = "kill", duration = "1s", node = { command"#), "{fault}");
     }
 
     #[test]

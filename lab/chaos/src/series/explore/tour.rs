@@ -396,7 +396,7 @@ pub(super) fn scenario_text(derived: &Derived, list: &Checklist) -> String {
     let tables = |key: &str, tables: Vec<Table>| {
         let mut document = Document::default();
         document.set(key, tables);
-        document.to_toml().trim_start().to_owned()
+        document.to_toml()
     };
     let mut head = derived.scenario.document.clone();
     head.0.retain(|key, _| key == "name" || DEPLOYMENT_KEYS.contains(&key));
