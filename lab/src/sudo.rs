@@ -1,8 +1,7 @@
 //! Re-running `trellis-lab` as root, so that an ordinary user needs no alias.
 
-use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::{CommandExt, parent_id};
-use std::{convert::Infallible, ffi::OsStr, fs, io, process::Command};
+use std::{convert::Infallible, io, process::Command};
 
 use trellis_lab_core::{
     Error,
@@ -38,14 +37,11 @@ pub(crate) fn reexec(exe: &std::path::Path) -> Error {
 /// Runs this command again without [`INHERIT`], and with the variables that its parent, sudo, was started with. Returns
 /// only if that fails.
 pub(crate) fn inherit_environment() -> io::Result<Infallible> {
-    let environment = fs::read(format!("/proc/{}/environ", parent_id()))?;
-    let variables = environment.split(|byte| *byte == 0).filter_map(|entry| {
-        let mut parts = entry.splitn(2, |byte| *byte == b'=').map(OsStr::from_bytes);
-        Some((parts.next()?.to_str().filter(|name| is_preserved(name))?, parts.next()?))
-    });
-    let variables: Vec<_> = variables.collect();
+    let parent = procfs::process::Process::new(parent_id().cast_signed());
+    let mut variables = parent.and_then(|parent| parent.environ()).map_err(io::Error::other)?;
+    variables.retain(|name, _| name.to_str().is_some_and(is_preserved));
     // Without its settings, the command could act on another lab.
-    if !variables.iter().any(|(name, _)| *name == INVOKED_AS) {
+    if !variables.keys().any(|name| name == INVOKED_AS) {
         return Err(io::Error::other("the parent process does not have them"));
     }
     Err(Command::new(std::env::current_exe()?).args(std::env::args_os().skip(2)).envs(variables).exec())

@@ -9,9 +9,6 @@ use trellis_proto::node_config::Role;
 
 use crate::{output, platform};
 
-/// The position of `starttime` in /proc/PID/stat, counted from the field after the program's name.
-const START_TIME_FIELD: usize = 19;
-
 /// What is needed of the lab's `lab.json`.
 #[derive(Deserialize)]
 struct LabFile {
@@ -82,12 +79,17 @@ impl Lab {
 /// `record` holds a process ID and the start time of that process.
 fn is_running(record: &str) -> bool {
     let Some((pid, started)) = record.trim().split_once(' ') else { return false };
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    start_time(&stat) == Some(started)
+    start_time(pid).is_some_and(|ticks| ticks.to_string() == started)
 }
 
-fn start_time(stat: &str) -> Option<&str> {
-    stat.rsplit_once(')')?.1.split_ascii_whitespace().nth(START_TIME_FIELD)
+#[cfg(target_os = "linux")]
+fn start_time(pid: &str) -> Option<u64> {
+    Some(procfs::process::Process::new(pid.parse().ok()?).ok()?.stat().ok()?.starttime)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn start_time(_: &str) -> Option<u64> {
+    None
 }
 
 #[cfg(test)]
@@ -109,12 +111,12 @@ mod tests {
             fs::create_dir_all(&directory).unwrap();
             fs::write(directory.join("init.pid"), format!("{} {started}\n", std::process::id())).unwrap();
         };
-        let stat = fs::read_to_string("/proc/self/stat").unwrap();
+        let started = start_time(&std::process::id().to_string()).unwrap().to_string();
 
         // After a reboot, another process may have the ID.
         record_init("a", "0");
         assert_eq!(lab.why_off().unwrap(), "lab x is stopped; run `trellis-lab -n x start --all`");
-        record_init("b", start_time(&stat).unwrap());
+        record_init("b", &started);
         assert!(lab.why_off().unwrap().starts_with("all control-plane nodes of lab x are off"));
         record_init("a", start_time(&stat).unwrap());
         assert_eq!(lab.why_off(), None);

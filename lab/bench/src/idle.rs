@@ -1,9 +1,11 @@
 //! What a cluster costs while nothing happens: packets, CPU time and disk writes of all its nodes together.
 
 use std::{
-    fs, thread,
+    thread,
     time::{Duration, Instant},
 };
+
+use procfs::process::Process;
 
 use super::{
     Bench, memory,
@@ -43,9 +45,10 @@ pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
 fn counters(bench: &Bench<'_>) -> Result<[f64; 3]> {
     let mut packets = 0.0;
     for node in &bench.lab.topology().nodes {
-        let path = format!("/proc/{}/net/dev", bench.lab.init_of(&node.name)?.pid);
-        let table = fs::read_to_string(&path).map_err(Error::io(path.as_str()))?;
-        packets += packets_sent(&table).ok_or(Error::Format { what: path, why: format!("no {NODE_INTERFACE}") })?;
+        let devices = Process::new(bench.lab.init_of(&node.name)?.pid).and_then(|init| init.dev_status());
+        let devices = devices.map_err(|error| Error::format(&node.name, error))?;
+        let missing = || Error::format(&node.name, format!("no {NODE_INTERFACE}"));
+        packets += devices.get(NODE_INTERFACE).ok_or_else(missing)?.sent_packets as f64;
     }
     let daemons = memory::daemons(bench.lab);
     let cpu_seconds: f64 = daemons.iter().filter_map(|daemon| memory::cpu_seconds(&daemon.pid)).sum();
@@ -53,22 +56,6 @@ fn counters(bench: &Bench<'_>) -> Result<[f64; 3]> {
     Ok([packets, cpu_seconds * 100.0, written / 1e3])
 }
 
-fn packets_sent(net_dev: &str) -> Option<f64> {
-    let counters = net_dev.lines().find_map(|line| line.trim().strip_prefix(NODE_INTERFACE)?.strip_prefix(':'))?;
-    // Eight columns for receiving, then the bytes sent.
-    counters.split_whitespace().nth(9)?.parse().ok()
-}
-
 pub(super) fn bytes_written(pid: &str) -> Option<f64> {
-    let counters = fs::read_to_string(format!("/proc/{pid}/io")).ok()?;
-    counters.lines().find_map(|line| line.strip_prefix("write_bytes:"))?.trim().parse().ok()
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn the_packets_sent_are_those_of_the_underlay_interface() {
-        let table = "    lo: 1 2 0 0 0 0 0 0 3 4 0 0 0 0 0 0\n  eth0:5 6 0 0 0 0 0 0 7 8 0 0 0 0 0 0\n";
-        assert_eq!(super::packets_sent(table), Some(8.0));
-    }
+    Some(memory::process(pid)?.io().ok()?.write_bytes as f64)
 }

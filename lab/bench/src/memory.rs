@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, fs, io, os::unix::fs::PermissionsExt as _, path::Path, thread, time::Duration};
 
+use procfs::process::{Process, all_processes};
 use trellis_sandbox::mountinfo::MountTable;
 
 use super::{
@@ -163,36 +164,35 @@ pub(super) fn pid_of(lab: &Namespaces, name: &str) -> Result<String> {
 /// The heap and stacks of a process, in megabytes.
 pub(super) fn anonymous_of(pid: &str) -> Result<f64> {
     let ended = || Error::Format { what: "measuring memory".to_owned(), why: format!("process {pid} has ended") };
-    rollup_megabytes(pid, "Anonymous:").ok_or_else(ended)
+    rollup_megabytes(pid, "Anonymous").ok_or_else(ended)
 }
 
 /// The PSS of a process, in megabytes.
 pub(super) fn pss_of(pid: impl std::fmt::Display) -> Option<f64> {
-    rollup_megabytes(pid, "Pss:")
+    rollup_megabytes(pid, "Pss")
 }
 
 fn rollup_megabytes(pid: impl std::fmt::Display, field: &str) -> Option<f64> {
-    let rollup = fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).ok()?;
-    let kilobytes = rollup.lines().find_map(|l| l.strip_prefix(field))?.trim().trim_end_matches(" kB");
-    Some(kilobytes.trim().parse::<f64>().ok()? / 1024.0)
+    let rollup = process(&pid.to_string())?.smaps_rollup().ok()?.memory_map_rollup;
+    let bytes = *rollup.0.first()?.extension.map.get(field)?;
+    Some(bytes as f64 / f64::from(1 << 20))
+}
+
+pub(super) fn process(pid: &str) -> Option<Process> {
+    Process::new(pid.parse().ok()?).ok()
 }
 
 /// The CPU time of a process so far.
 pub(super) fn cpu_seconds(pid: &str) -> Option<f64> {
-    cpu_fields(pid, 2)
+    let stat = process(pid)?.stat().ok()?;
+    Some((stat.utime + stat.stime) as f64 / procfs::ticks_per_second() as f64)
 }
 
 /// Also that of its children that have ended.
 pub(super) fn cpu_seconds_with_children(pid: &str) -> Option<f64> {
-    cpu_fields(pid, 4)
-}
-
-fn cpu_fields(pid: &str, count: usize) -> Option<f64> {
-    /// `USER_HZ`
-    const TICKS_PER_SECOND: f64 = 100.0;
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    let user_and_system = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(count);
-    Some(user_and_system.filter_map(|ticks| ticks.parse::<f64>().ok()).sum::<f64>() / TICKS_PER_SECOND)
+    let stat = process(pid)?.stat().ok()?;
+    let ticks = (stat.utime + stat.stime).saturating_add_signed(stat.cutime + stat.cstime);
+    Some(ticks as f64 / procfs::ticks_per_second() as f64)
 }
 
 pub(super) fn cpu_seconds_of_members(lab: &Namespaces) -> f64 {
@@ -208,16 +208,15 @@ pub(super) struct Daemon {
 
 pub(super) fn daemons(lab: &Namespaces) -> Vec<Daemon> {
     let root = lab.layout().root.to_string_lossy();
-    let daemon = |entry: fs::DirEntry| {
-        let name = fs::read_to_string(entry.path().join("comm")).ok()?.trim().to_owned();
+    let daemon = |process: Process| {
+        let name = process.stat().ok()?.comm;
         if !name.starts_with("trellis-") || name == "trellis-lab" {
             return None;
         }
-        let pid = entry.file_name().into_string().ok()?;
-        let mounts = MountTable::of(pid.parse().ok()?).ok()?;
-        Some(Daemon { pid, name, node: node_of(&mounts, &root)? })
+        let mounts = MountTable::of(process.pid).ok()?;
+        Some(Daemon { pid: process.pid.to_string(), name, node: node_of(&mounts, &root)? })
     };
-    fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(daemon).collect()
+    all_processes().into_iter().flatten().flatten().filter_map(daemon).collect()
 }
 
 fn pss_megabytes(lab: &Namespaces) -> Found {

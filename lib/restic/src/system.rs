@@ -1,14 +1,16 @@
 //! What the operating system knows about processes. Only Linux has the files in `/proc`.
 
-use std::fs;
 use std::path::Path;
 use std::process::Child;
 use std::time::Duration;
 
+#[cfg(target_os = "linux")]
+use procfs::process::Process;
 #[cfg(unix)]
 use rustix::process::{Pid, Signal};
 
 /// The unit of the times in `/proc`.
+#[cfg(target_os = "linux")]
 const CLOCK_TICK: Duration = Duration::from_millis(10);
 
 /// The work that a process and its descendants have done.
@@ -21,29 +23,36 @@ pub(crate) struct Usage {
 
 impl Usage {
     /// `None` if the system does not tell.
+    #[cfg(target_os = "linux")]
     pub fn of(pid: u32) -> Option<Self> {
-        let io = fs::read_to_string(format!("/proc/{pid}/io")).ok()?;
-        let counters = io.lines().filter_map(|line| line.strip_prefix("rchar: ").or(line.strip_prefix("wchar: ")));
-        let bytes = counters.filter_map(|counter| counter.parse::<u64>().ok()).sum();
+        let process = Process::new(pid.cast_signed()).ok()?;
+        let io = process.io().ok()?;
+        let stat = process.stat().ok()?;
+        let ticks = u32::try_from(stat.utime + stat.stime).ok()?;
 
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        let (_, after_name) = stat.rsplit_once(')')?;
-        let user_and_system = after_name.split_whitespace().skip(11).take(2);
-        let ticks: u32 = user_and_system.filter_map(|ticks| ticks.parse::<u32>().ok()).sum();
-
-        let mut usage = Self { bytes, cpu_time: CLOCK_TICK * ticks };
+        let mut usage = Self { bytes: io.rchar + io.wchar, cpu_time: CLOCK_TICK * ticks };
         for child in children(pid).into_iter().filter_map(Self::of) {
             usage.bytes += child.bytes;
             usage.cpu_time += child.cpu_time;
         }
         Some(usage)
     }
+
+    #[cfg(not(target_os = "linux"))]
+    pub fn of(_: u32) -> Option<Self> {
+        None
+    }
 }
 
 /// `restic` may be a script that starts the real program.
+#[cfg(target_os = "linux")]
 fn children(pid: u32) -> Vec<u32> {
-    let list = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap_or_default();
-    list.split_whitespace().filter_map(|child| child.parse().ok()).collect()
+    Process::new(pid.cast_signed()).and_then(|process| process.task_main_thread()?.children()).unwrap_or_default()
+}
+
+#[cfg(all(unix, not(target_os = "linux")))]
+fn children(_: u32) -> Vec<u32> {
+    Vec::new()
 }
 
 /// As Ctrl-C does. On Windows, only the console can do that.

@@ -1,5 +1,6 @@
 //! Runs one plugin.
 
+use std::ffi::OsStr;
 use std::ffi::OsString;
 use std::io;
 use std::path::PathBuf;
@@ -200,10 +201,13 @@ pub(crate) async fn kill_leftovers(container_id: &str, operation: Operation) {
 
 fn kill_processes_with(variables: &[String]) -> usize {
     let mut killed = 0;
-    for entry in std::fs::read_dir("/proc").into_iter().flatten().flatten() {
-        let Some(pid) = entry.file_name().to_str().and_then(|name| Pid::from_raw(name.parse().ok()?)) else { continue };
-        let environment = std::fs::read(entry.path().join("environ")).unwrap_or_default();
-        let is_set = |variable: &String| environment.split(|byte| *byte == 0).any(|found| found == variable.as_bytes());
+    for process in procfs::process::all_processes().into_iter().flatten().flatten() {
+        let Some(pid) = Pid::from_raw(process.pid) else { continue };
+        let environment = process.environ().unwrap_or_default();
+        let is_set = |variable: &String| {
+            let Some((name, value)) = variable.split_once('=') else { return false };
+            environment.get(OsStr::new(name)).is_some_and(|found| found == value)
+        };
         if variables.iter().all(is_set) {
             // The group exists only if this process leads it, as a plugin does.
             let _ = rustix::process::kill_process_group(pid, Signal::KILL);

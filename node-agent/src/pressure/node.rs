@@ -6,6 +6,7 @@
 use std::fs;
 use std::path::Path;
 
+use procfs::{Current as _, LoadAverage, Meminfo};
 use trellis_sandbox::cgroup::{Budget, Cgroup, CgroupRoot, Cgroups, Resource};
 
 use super::config::{EvictionConfig, Signal};
@@ -173,20 +174,15 @@ pub(crate) fn disk(data_dir: &Path) -> Observations {
 }
 
 fn machine_memory() -> Option<Observation> {
-    let text = fs::read_to_string("/proc/meminfo").ok()?;
-    let bytes = |field: &str| {
-        let rest = text.lines().find_map(|line| line.strip_prefix(field))?;
-        Some(rest.split_ascii_whitespace().next()?.parse::<u64>().ok()? * 1024)
-    };
-    Some(Observation { available: bytes("MemAvailable:")?, capacity: bytes("MemTotal:")? })
+    let memory = Meminfo::current().ok()?;
+    Some(Observation { available: memory.mem_available?, capacity: memory.mem_total })
 }
 
 fn machine_pids() -> Option<Observation> {
     let number = |path: &str| fs::read_to_string(path).ok()?.trim().parse::<u64>().ok();
     let capacity = number("/proc/sys/kernel/pid_max")?.min(number("/proc/sys/kernel/threads-max")?);
-    // The fourth field is "runnable/existing".
-    let load = fs::read_to_string("/proc/loadavg").ok()?;
-    let tasks: u64 = load.split_ascii_whitespace().nth(3)?.split_once('/')?.1.parse().ok()?;
+    // `max` is the number of tasks that exist.
+    let tasks = u64::from(LoadAverage::current().ok()?.max);
     Some(Observation { available: capacity.saturating_sub(tasks), capacity })
 }
 

@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use procfs::{CpuTime, Current as _, CurrentSI as _, KernelStats, Meminfo, ProcResult};
 use tokio::sync::Mutex;
 use tonic::{Request, Response, Status};
 use trellis_proto::api::metrics_server::Metrics;
@@ -116,8 +117,7 @@ fn node_sample(ctx: &Context, usage: impl Fn(&Subject) -> Option<ResourceUsage>)
 }
 
 fn read_all(ctx: &Context) -> Result<HashMap<Subject, Reading>, String> {
-    let file = |path: &str| std::fs::read_to_string(path).map_err(|error| format!("{path}: {error}"));
-    let node = node(&file("/proc/stat")?, &file("/proc/meminfo")?).ok_or("unexpected format in /proc")?;
+    let node = KernelStats::current().and_then(|stat| node(&stat.total)).map_err(|error| error.to_string())?;
     let mut readings = HashMap::from([(Subject::default(), node)]);
     let cgroups = Cgroups::detect(&CgroupRoot::parse(&ctx.cgroup_root)).map_err(|error| error.to_string())?;
     for view in ctx.registry.all() {
@@ -135,38 +135,40 @@ fn read_all(ctx: &Context) -> Result<HashMap<Subject, Reading>, String> {
 }
 
 /// The usage of the node's cgroup if it is confined to one, where /proc describes the host; else the machine's.
-pub(super) fn node(stat: &str, meminfo: &str) -> Option<Reading> {
+pub(super) fn node(cpu: &CpuTime) -> ProcResult<Reading> {
     let confined = crate::confinement::cgroup().and_then(|group| {
         let (cpu_nanoseconds, memory_bytes) = (group.cpu_nanoseconds()?, group.working_set_bytes()?);
         Some(Reading { at: Instant::now(), cpu_nanoseconds, memory_bytes })
     });
-    confined.or_else(|| machine(stat, meminfo))
+    if let Some(reading) = confined {
+        return Ok(reading);
+    }
+    let memory = Meminfo::current()?;
+    let available = memory.mem_available.ok_or("/proc/meminfo has no MemAvailable")?;
+    Ok(machine(cpu, memory.mem_total.saturating_sub(available)))
 }
 
-fn machine(stat: &str, meminfo: &str) -> Option<Reading> {
-    let numbers = |text: &str, key: &str| -> Option<Vec<u64>> {
-        let line = text.lines().find_map(|line| line.strip_prefix(key))?;
-        Some(line.split_whitespace().map_while(|word| word.parse().ok()).collect())
-    };
-    let [user, nice, system, _idle, _iowait, irq, softirq, ..] = numbers(stat, "cpu ")?[..] else { return None };
-    let kibibytes = |key: &str| numbers(meminfo, key)?.first().copied();
-    Some(Reading {
-        at: Instant::now(),
-        cpu_nanoseconds: (user + nice + system + irq + softirq).saturating_mul(TICK_NANOSECONDS),
-        memory_bytes: kibibytes("MemTotal:")?.saturating_sub(kibibytes("MemAvailable:")?) * 1024,
-    })
+fn machine(cpu: &CpuTime, memory_bytes: u64) -> Reading {
+    let busy_ticks = cpu.user + cpu.nice + cpu.system + cpu.irq.unwrap_or(0) + cpu.softirq.unwrap_or(0);
+    Reading { at: Instant::now(), cpu_nanoseconds: busy_ticks.saturating_mul(TICK_NANOSECONDS), memory_bytes }
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use procfs::FromReadSI as _;
+
     use super::*;
 
     #[test]
     fn machine_usage_is_a_rate_without_idle_time() {
-        let meminfo = "MemTotal:  1000 kB\nMemFree: 1 kB\nMemAvailable:   400 kB\n";
-        let first = machine("cpu  10 0 10 500 7 0 0 0\ncpu0 1 1 1 1 1 1 1\n", meminfo).unwrap();
-        let second = machine("cpu  80 5 30 900 9 2 3 0\n", meminfo).unwrap();
+        let reading = |times: &str| {
+            let text = format!("cpu  {times}\nctxt 0\nbtime 0\nprocesses 0\n");
+            let stat = KernelStats::from_read(text.as_bytes(), procfs::current_system_info()).unwrap();
+            machine(&stat.total, 600 * 1024)
+        };
+        let first = reading("10 0 10 500 7 0 0 0");
+        let second = reading("80 5 30 900 9 2 3 0");
         let usage = Reading { at: first.at + Duration::from_secs(2), ..second }.since(&first);
         assert_eq!(usage, ResourceUsage { cpu_nanocores: 500_000_000, memory_bytes: 600 * 1024, window_millis: 2000 });
     }

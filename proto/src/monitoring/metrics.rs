@@ -3,6 +3,11 @@
 use std::fs;
 use std::sync::atomic::AtomicU64;
 
+#[cfg(target_os = "linux")]
+use procfs::{
+    CurrentSI as _, KernelStats,
+    process::{LimitValue, Process},
+};
 use prometheus_client::encoding::prometheus_text;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::family::Family;
@@ -82,33 +87,33 @@ impl Metrics {
     pub fn of_process() -> Self {
         let mut metrics = Self::default();
         metrics.gauges("trellis_build_info", "The daemon's version", "version", [(crate::version::program(), 1_u8)]);
-        let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
-        // Fields are numbered from 1, and the second, the program's name, may contain spaces.
-        let seconds = |field: usize| {
-            let ticks: f64 = stat.rsplit_once(')')?.1.split_whitespace().nth(field - 3)?.parse().ok()?;
-            Some(ticks / TICKS_PER_SECOND)
-        };
-        if let Some((user, system)) = seconds(14).zip(seconds(15)) {
-            metrics.add("process_cpu_seconds", "User and system CPU time", ConstCounter::new(user + system));
-        }
-        if let Some((boot, start)) = number("/proc/stat", "btime").zip(seconds(22)) {
-            metrics.float("process_start_time_seconds", "When the process started, as Unix time", boot + start);
-        }
-        if let Some(kib) = number("/proc/self/status", "VmRSS:") {
-            metrics.float("process_resident_memory_bytes", "Resident memory", kib * 1024.0);
-        }
-        if let Some(limit) = number("/proc/self/limits", "Max open files") {
-            metrics.float("process_max_fds", "The limit of open file descriptors", limit);
-        }
-        if let Ok(open) = fs::read_dir("/proc/self/fd") {
-            metrics.gauge("process_open_fds", "Open file descriptors", open.count());
+        #[cfg(target_os = "linux")]
+        if let Ok(process) = Process::myself() {
+            metrics.add_process(&process);
         }
         metrics
     }
-}
 
-/// The first number on the file's line that starts with `key`.
-fn number(path: &str, key: &str) -> Option<f64> {
-    let text = fs::read_to_string(path).ok()?;
-    text.lines().find_map(|line| line.strip_prefix(key))?.split_whitespace().next()?.parse().ok()
+    #[cfg(target_os = "linux")]
+    fn add_process(&mut self, process: &Process) {
+        let seconds = |ticks: u64| ticks as f64 / TICKS_PER_SECOND;
+        if let Ok(stat) = process.stat() {
+            let cpu = ConstCounter::new(seconds(stat.utime + stat.stime));
+            self.add("process_cpu_seconds", "User and system CPU time", cpu);
+            if let Ok(kernel) = KernelStats::current() {
+                let started = kernel.btime as f64 + seconds(stat.starttime);
+                self.float("process_start_time_seconds", "When the process started, as Unix time", started);
+            }
+        }
+        if let Some(kib) = process.status().ok().and_then(|status| status.vmrss) {
+            self.float("process_resident_memory_bytes", "Resident memory", kib as f64 * 1024.0);
+        }
+        if let Ok(LimitValue::Value(limit)) = process.limits().map(|limits| limits.max_open_files.soft_limit) {
+            self.float("process_max_fds", "The limit of open file descriptors", limit as f64);
+        }
+        // Before Linux 6.2, `Process::fd_count` also counts `.` and `..`.
+        if let Ok(open) = fs::read_dir("/proc/self/fd") {
+            self.gauge("process_open_fds", "Open file descriptors", open.count());
+        }
+    }
 }

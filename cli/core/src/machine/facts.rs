@@ -1,6 +1,7 @@
 //! What a machine must have to carry a node: looked up ([`Facts::of_this_machine`]), then judged
 //! ([`judge`], which knows no file system).
 
+use procfs::{Current as _, Meminfo};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
@@ -113,14 +114,12 @@ fn clock_kept() -> Option<bool> {
         return Some(true);
     }
     let daemons = ["chronyd", "ntpd", "systemd-timesyn", "ptp4l"];
-    let names = fs::read_dir("/proc").ok()?.flatten().filter_map(|p| fs::read_to_string(p.path().join("comm")).ok());
-    names.into_iter().any(|n| daemons.contains(&n.trim())).then_some(true).or(Some(false))
+    let mut stats = procfs::process::all_processes().ok()?.flatten().filter_map(|process| process.stat().ok());
+    Some(stats.any(|stat| daemons.contains(&stat.comm.as_str())))
 }
 
 fn memory_mib() -> u64 {
-    let text = fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let line = text.lines().find_map(|l| l.strip_prefix("MemTotal:")).unwrap_or_default();
-    line.split_whitespace().next().and_then(|n| n.parse::<u64>().ok()).unwrap_or(0) / 1024
+    Meminfo::current().map_or(0, |memory| memory.mem_total >> 20)
 }
 
 /// What it means.

@@ -1,9 +1,10 @@
 //! Is a port free, and if not, whose is it?
 
-use std::fs;
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, TcpListener, UdpSocket};
 
+use procfs::net::{self, TcpState, UdpState};
+use procfs::process::{FDTarget, all_processes};
 use trellis_proto::node_config::Role;
 use trellis_proto::ports;
 
@@ -53,34 +54,27 @@ fn words(needed: Needed) -> String {
 
 /// The process that listens there, as far as this user may see it.
 fn holder(needed: Needed) -> Option<String> {
-    let files: &[&str] = if needed.udp { &["udp", "udp6"] } else { &["tcp", "tcp6"] };
-    let inode = files.iter().find_map(|f| {
-        let table = fs::read_to_string(format!("/proc/net/{f}")).ok()?;
-        inode_of(&table, needed.port, needed.udp)
-    })?;
-    let wanted = format!("socket:[{inode}]");
-    for process in fs::read_dir("/proc").ok()?.flatten() {
-        let Ok(pid) = process.file_name().to_string_lossy().parse::<u32>() else { continue };
-        let Ok(descriptors) = fs::read_dir(process.path().join("fd")) else { continue };
-        let mut links = descriptors.flatten().filter_map(|d| fs::read_link(d.path()).ok());
-        if links.any(|l| l.to_string_lossy() == wanted) {
-            let name = fs::read_to_string(process.path().join("comm")).unwrap_or_default();
-            return Some(format!("{} (process {pid})", name.trim()));
+    let socket = FDTarget::Socket(listening_inode(needed)?);
+    for process in all_processes().ok()?.flatten() {
+        let Ok(descriptors) = process.fd() else { continue };
+        if descriptors.flatten().any(|descriptor| descriptor.target == socket) {
+            return Some(format!("{} (process {})", process.stat().ok()?.comm, process.pid));
         }
     }
     None
 }
 
-/// The inode of the socket that listens at a port, in a table of `/proc/net`.
-fn inode_of(table: &str, port: u16, udp: bool) -> Option<u64> {
-    // proc(5): state 0A is LISTEN; a UDP socket without a peer is in state 07.
-    let state = if udp { "07" } else { "0A" };
-    let end = format!(":{port:04X}");
-    table.lines().skip(1).find_map(|line| {
-        let fields: Vec<&str> = line.split_whitespace().collect();
-        let hit = fields.get(1)?.ends_with(&end) && *fields.get(3)? == state;
-        if hit { fields.get(9)?.parse().ok() } else { None }
-    })
+fn listening_inode(needed: Needed) -> Option<u64> {
+    if needed.udp {
+        // `Close` is the state of a UDP socket without a peer.
+        let mut sockets = [net::udp(), net::udp6()].into_iter().flatten().flatten();
+        let found = sockets.find(|one| one.local_address.port() == needed.port && one.state == UdpState::Close);
+        found.map(|socket| socket.inode)
+    } else {
+        let mut sockets = [net::tcp(), net::tcp6()].into_iter().flatten().flatten();
+        let found = sockets.find(|one| one.local_address.port() == needed.port && one.state == TcpState::Listen);
+        found.map(|socket| socket.inode)
+    }
 }
 
 #[cfg(test)]
@@ -103,10 +97,11 @@ mod tests {
 
     #[test]
     fn only_listening_sockets_count() {
-        let table = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n\
-            0: 0100007F:192B 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 4711 1\n\
-            1: 0100007F:094C 0100007F:9999 01 00000000:00000000 00:00000000 00000000     0        0 4712 1\n";
-        assert_eq!(inode_of(table, 6443, false), Some(4711));
-        assert_eq!(inode_of(table, 2380, false), None);
+        let bound = UdpSocket::bind("127.0.0.1:0").unwrap();
+        let needed = Needed { port: bound.local_addr().unwrap().port(), udp: true, what: "this test" };
+        let inode = listening_inode(needed);
+        assert!(inode.is_some());
+        bound.connect(bound.local_addr().unwrap()).unwrap();
+        assert_ne!(listening_inode(needed), inode);
     }
 }

@@ -124,11 +124,15 @@ fn supervise(child: &mut Child, limits: Option<Limits>) -> Result<Printed, RunEr
     }
 }
 
+#[cfg(target_os = "linux")]
 fn resident_bytes(child: &Child) -> Option<u64> {
-    let status = std::fs::read_to_string(format!("/proc/{}/status", child.id())).ok()?;
-    let amount = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
-    let kib: u64 = amount.split_whitespace().next()?.parse().ok()?;
-    Some(kib << 10)
+    let status = procfs::process::Process::new(child.id().cast_signed()).ok()?.status().ok()?;
+    Some(status.vmrss? << 10)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn resident_bytes(_: &Child) -> Option<u64> {
+    None
 }
 
 /// Sends the first `limit` bytes of a pipe, and discards the rest.

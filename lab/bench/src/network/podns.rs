@@ -3,7 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs, io,
+    fs,
     net::{IpAddr, UdpSocket},
     os::unix::fs::MetadataExt,
 };
@@ -12,7 +12,7 @@ use crate::{Error, Result, netns};
 
 /// A process of the node whose init is `init` that is in the namespace of that address.
 pub(crate) fn process_of(init: i32, address: IpAddr) -> Result<i32> {
-    let parents = parents().map_err(Error::io("/proc"))?;
+    let parents = parents().map_err(|error| Error::format("/proc", error))?;
     let mut seen = BTreeSet::new();
     for pid in descendants(&parents, init) {
         // A process that ended meanwhile is none of the Pod's.
@@ -29,22 +29,9 @@ pub(crate) fn process_of(init: i32, address: IpAddr) -> Result<i32> {
 }
 
 /// Each process' parent.
-fn parents() -> io::Result<BTreeMap<i32, i32>> {
-    let mut parents = BTreeMap::new();
-    for entry in fs::read_dir("/proc")? {
-        let name = entry?.file_name();
-        let Some(pid) = name.to_str().and_then(|n| n.parse::<i32>().ok()) else { continue };
-        let Ok(stat) = fs::read_to_string(format!("/proc/{pid}/stat")) else { continue };
-        if let Some(parent) = parent_of(&stat) {
-            parents.insert(pid, parent);
-        }
-    }
-    Ok(parents)
-}
-
-/// Field 4 of proc(5)'s stat; the name before it may hold anything.
-fn parent_of(stat: &str) -> Option<i32> {
-    stat.rsplit_once(')')?.1.split_ascii_whitespace().nth(1)?.parse().ok()
+fn parents() -> procfs::ProcResult<BTreeMap<i32, i32>> {
+    let stats = procfs::process::all_processes()?.flatten().filter_map(|process| process.stat().ok());
+    Ok(stats.map(|stat| (stat.pid, stat.ppid)).collect())
 }
 
 /// All below `root`, itself included.
@@ -71,6 +58,5 @@ mod tests {
     fn a_process_tree_is_followed_to_its_leaves() {
         let parents = BTreeMap::from([(2, 1), (9, 2), (3, 9), (4, 1), (5, 4)]);
         assert_eq!(descendants(&parents, 2), BTreeSet::from([2, 3, 9]));
-        assert_eq!(parent_of("12 (a) b) (c) S 7 12 12 0"), Some(7));
     }
 }

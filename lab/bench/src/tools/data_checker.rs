@@ -83,10 +83,8 @@ fn seconds(work: impl Fn() -> Result<()>) -> Result<Vec<f64>> {
 }
 
 fn peak_megabytes() -> Option<f64> {
-    let status = fs::read_to_string("/proc/self/status").ok()?;
-    let value = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;
-    let kibibytes: f64 = value.split_whitespace().next()?.parse().ok()?;
-    Some(kibibytes * 1024.0 / 1e6)
+    let kibibytes = procfs::process::Process::myself().ok()?.status().ok()?.vmhwm?;
+    Some(kibibytes as f64 * 1024.0 / 1e6)
 }
 
 /// Starts the browser without a network, and waits until it has painted the page and exited.

@@ -3,7 +3,9 @@
 //! The nodes of a namespace lab share this machine, so there a fault gets at most half of its processors and half of
 //! its available memory.
 
-use std::{fs, thread, time::Duration};
+use std::{thread, time::Duration};
+
+use procfs::{Current as _, Meminfo};
 
 use super::{
     Context, Injector, Observation, shares_kernel,
@@ -12,10 +14,7 @@ use super::{
 use crate::{
     Error, Result,
     backend::ChaosTarget,
-    helper::{
-        self, Request,
-        load::{self, Usage},
-    },
+    helper::{self, Request, load::Usage},
     plan::Targets,
     record::{FaultRecord, Lapse},
     scenario::{Fault, Load},
@@ -45,9 +44,9 @@ impl Pressure {
     }
 
     fn require_host_memory(&self) -> Result<()> {
-        const PATH: &str = "/proc/meminfo";
         let Load::Memory { bytes } = self.load else { return Ok(()) };
-        let available = load::number(&fs::read_to_string(PATH).map_err(Error::io(PATH))?, "MemAvailable:") << 10;
+        let memory = Meminfo::current().map_err(|error| Error::format("this machine's memory", error))?;
+        let available = memory.mem_available.unwrap_or(0);
         let (wanted, limit) = (bytes * self.copies as u64, available / 2);
         if wanted <= limit {
             return Ok(());

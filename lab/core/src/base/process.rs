@@ -26,8 +26,8 @@ impl Process {
     /// The process that has this PID now; `None` if there is none, or all its threads have exited.
     #[must_use]
     pub fn of(pid: i32) -> Option<Self> {
-        let stat = Stat::parse(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)?;
-        (!stat.has_exited()).then_some(Self { pid, start_ticks: stat.start_ticks })
+        let stat = procfs::process::Process::new(pid).ok()?.stat().ok()?;
+        (!has_exited(stat.state, stat.num_threads)).then_some(Self { pid, start_ticks: stat.starttime })
     }
 
     /// The one that started first. PIDs do not tell, because they wrap around.
@@ -69,30 +69,9 @@ impl Process {
     }
 }
 
-/// Fields 3, 20 and 22 of `/proc/PID/stat`.
-#[derive(Debug, PartialEq, Eq)]
-struct Stat {
-    /// The state of the main thread only.
-    state: char,
-    threads: u32,
-    start_ticks: u64,
-}
-
-impl Stat {
-    fn parse(text: &str) -> Option<Self> {
-        // The program's name may contain spaces and parentheses.
-        let mut fields = text.rsplit_once(')')?.1.split_ascii_whitespace();
-        Some(Self {
-            state: fields.next()?.chars().next()?,
-            threads: fields.nth(16)?.parse().ok()?,
-            start_ticks: fields.nth(1)?.parse().ok()?,
-        })
-    }
-
-    /// The main thread can be a zombie while other threads still hold the process's sockets and locks.
-    fn has_exited(&self) -> bool {
-        matches!(self.state, 'Z' | 'X') && self.threads <= 1
-    }
+/// `state` is that of the main thread, which can be a zombie while others still hold the process's sockets and locks.
+fn has_exited(state: char, threads: i64) -> bool {
+    matches!(state, 'Z' | 'X') && threads <= 1
 }
 
 /// What a command on a node printed and how it ended.
@@ -152,16 +131,9 @@ mod tests {
     }
 
     #[test]
-    fn names_with_parentheses_are_skipped() {
-        let stat = "12 (a) b) (c) S 1 12 12 0 -1 0 1 2 3 4 5 6 7 8 20 0 1 0 4711 99 0";
-        assert_eq!(Stat::parse(stat), Some(Stat { state: 'S', threads: 1, start_ticks: 4711 }));
-    }
-
-    #[test]
     fn a_process_has_exited_when_its_last_thread_has() {
         for (state, threads, exited) in [('S', 1, false), ('Z', 2, false), ('Z', 1, true), ('X', 0, true)] {
-            let stat = format!("12 (a) {state} 1 12 12 0 -1 0 1 2 3 4 5 6 7 8 20 0 {threads} 0 4711 99 0");
-            assert_eq!(Stat::parse(&stat).unwrap().has_exited(), exited, "{stat}");
+            assert_eq!(has_exited(state, threads), exited, "{state} with {threads} threads");
         }
     }
 

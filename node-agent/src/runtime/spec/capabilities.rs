@@ -8,8 +8,8 @@ use trellis_shim_protocol::defaults;
 
 /// The agent's bounding set, which its shims inherit.
 pub(crate) static AVAILABLE: LazyLock<Capabilities> = LazyLock::new(|| {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("CapBnd:")?.trim(), 16).ok());
+    let status = procfs::process::Process::myself().and_then(|process| process.status());
+    let mask = status.ok().and_then(|status| status.capbnd);
     from_mask(mask.unwrap_or(u64::MAX))
 });
 

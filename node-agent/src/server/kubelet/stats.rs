@@ -1,6 +1,6 @@
 //! One reading of the counters of the machine, its Pods and their containers. Nothing is read until somebody asks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
@@ -8,6 +8,9 @@ use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
+use procfs::net::DeviceStatus;
+use procfs::process::Process;
+use procfs::{CurrentSI as _, KernelStats};
 use tokio::sync::Mutex;
 use trellis_model::quantity::Quantity;
 use trellis_sandbox::cgroup::{Cgroup, CgroupRoot, Cgroups, CpuStats, DiskStats, MemoryStats, Resource};
@@ -107,18 +110,16 @@ impl Collector {
 }
 
 fn node(ctx: &Context) -> Result<NodeStats, Error> {
-    let read = |path: &str| fs::read_to_string(path).map_err(|error| Error::Measure(format!("{path}: {error}")));
-    let stat = read("/proc/stat")?;
-    let machine = metrics::node(&stat, &read("/proc/meminfo")?);
-    let machine = machine.ok_or_else(|| Error::measure("unexpected format in /proc"))?;
-    let booted = stat.lines().find_map(|line| Timestamp::from_second(line.strip_prefix("btime ")?.parse().ok()?).ok());
+    let stat = KernelStats::current().map_err(Error::measure)?;
+    let machine = metrics::node(&stat.total).map_err(Error::measure)?;
+    let booted = Timestamp::from_second(stat.btime.cast_signed());
     let cgroups = Cgroups::detect(&CgroupRoot::parse(&ctx.cgroup_root)).map_err(Error::measure)?;
     let time = Timestamp::now();
     let mut pods: Vec<_> = ctx.registry.all().iter().filter_map(|view| pod(ctx, &cgroups, view)).collect();
     pods.sort_by(|a, b| (&a.namespace, &a.name, b.started).cmp(&(&b.namespace, &b.name, a.started)));
     // A Pod and its predecessor of the same name would have the same labels.
     pods.dedup_by(|a, b| (&a.namespace, &a.name) == (&b.namespace, &b.name));
-    let mut interfaces = interfaces(&read("/proc/self/net/dev")?);
+    let mut interfaces = interfaces(procfs::net::dev_status().map_err(Error::measure)?);
     // The node's ends of the Pods' veth pairs.
     interfaces.retain(|interface| !interface.name.starts_with("trl"));
     Ok(NodeStats {
@@ -148,7 +149,7 @@ fn pod(ctx: &Context, cgroups: &Cgroups, view: &PodView) -> Option<PodStats> {
         let group = group.child(&running.id);
         let processes = group.sample_processes();
         if has_own_network && network.is_none() {
-            network = processes.iter().find_map(|pid| fs::read_to_string(format!("/proc/{pid}/net/dev")).ok());
+            network = processes.iter().find_map(|pid| Process::new(*pid).ok()?.dev_status().ok());
         }
         containers.extend(container(&view.pod, running, &group, &dir, processes.len()));
     }
@@ -159,7 +160,7 @@ fn pod(ctx: &Context, cgroups: &Cgroups, view: &PodView) -> Option<PodStats> {
         uid: view.uid().to_owned(),
         started: started.or(metadata.creation_timestamp.as_ref()).map(|time| time.0).unwrap_or_default(),
         usage,
-        interfaces: network.as_deref().map(interfaces).unwrap_or_default(),
+        interfaces: network.map(interfaces).unwrap_or_default(),
         containers,
     })
 }
@@ -206,24 +207,34 @@ fn device_path(number: &str) -> String {
     target.file_name().map_or_else(|| number.to_owned(), |name| format!("/dev/{}", name.to_string_lossy()))
 }
 
-/// The interfaces in the text of `/proc/net/dev`, without loopback.
-fn interfaces(table: &str) -> Vec<Interface> {
+/// The interfaces by name, without loopback.
+fn interfaces(devices: HashMap<String, DeviceStatus>) -> Vec<Interface> {
     /// A privileged container can create any number.
     const MAX_INTERFACES: usize = 512;
-    let parse = |line: &str| {
-        let (name, counters) = line.rsplit_once(':')?;
-        let counters: Vec<u64> = counters.split_whitespace().map_while(|word| word.parse().ok()).collect();
-        let traffic = |first: usize| {
-            let [bytes, packets, errors, dropped] = *counters.get(first..)?.first_chunk()?;
-            Some(Traffic { bytes, packets, errors, dropped })
-        };
-        Some(Interface { name: name.trim().to_owned(), received: traffic(0)?, sent: traffic(8)? })
+    let interface = |device: DeviceStatus| Interface {
+        received: Traffic {
+            bytes: device.recv_bytes,
+            packets: device.recv_packets,
+            errors: device.recv_errs,
+            dropped: device.recv_drop,
+        },
+        sent: Traffic {
+            bytes: device.sent_bytes,
+            packets: device.sent_packets,
+            errors: device.sent_errs,
+            dropped: device.sent_drop,
+        },
+        name: device.name,
     };
-    table.lines().filter_map(parse).filter(|interface| interface.name != "lo").take(MAX_INTERFACES).collect()
+    let sorted = BTreeMap::from_iter(devices);
+    sorted.into_values().filter(|device| device.name != "lo").take(MAX_INTERFACES).map(interface).collect()
 }
 
 #[cfg(test)]
 mod tests {
+    use procfs::FromRead as _;
+    use procfs::net::InterfaceDeviceStatus;
+
     use super::*;
 
     #[test]
@@ -232,6 +243,7 @@ mod tests {
             eth0: 1 2 3 4 0 0 0 0 5 6 7 8 0 0 0 0\n";
         let received = Traffic { bytes: 1, packets: 2, errors: 3, dropped: 4 };
         let sent = Traffic { bytes: 5, packets: 6, errors: 7, dropped: 8 };
-        assert_eq!(interfaces(table), [Interface { name: "eth0".into(), received, sent }]);
+        let devices = InterfaceDeviceStatus::from_read(table.as_bytes()).expect("a valid table");
+        assert_eq!(interfaces(devices.0), [Interface { name: "eth0".into(), received, sent }]);
     }
 }

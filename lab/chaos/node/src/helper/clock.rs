@@ -1,13 +1,14 @@
 //! Sets the wall clock of a node that has a kernel of its own.
 
 use std::{
-    fs,
     path::Path,
     process::Command,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use serde::{Deserialize, Serialize};
+
+use procfs::{Current as _, Uptime};
 
 use super::kernel_boot_id;
 use crate::{Error, Result, job};
@@ -69,10 +70,7 @@ impl TimeServices {
 }
 
 fn uptime() -> Result<f64> {
-    const PATH: &str = "/proc/uptime";
-    let text = fs::read_to_string(PATH).map_err(Error::io(PATH))?;
-    let seconds = text.split(' ').next().and_then(|seconds| seconds.parse().ok());
-    seconds.ok_or_else(|| Error::Format { what: PATH.to_owned(), why: format!("cannot parse {text:?}") })
+    Ok(Uptime::current().map_err(|error| Error::format("the uptime", error))?.uptime)
 }
 
 /// The wall-clock time of the kernel's boot, in seconds since the epoch.

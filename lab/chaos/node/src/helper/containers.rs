@@ -99,17 +99,14 @@ pub(super) fn running(pod_uid: &str) -> BTreeMap<String, i32> {
 /// The freezer of cgroup v1 holds back SIGKILL, unlike that of v2. This lets the agent end a frozen container on both.
 fn thaw_when_killed(container: &[CgroupDir]) {
     let Some(first) = cgroup::processes(container).into_iter().next() else { return };
-    while let Ok(status) = fs::read_to_string(format!("/proc/{first}/status")) {
-        if has_pending_kill(&status) {
+    let Ok(process) = procfs::process::Process::new(first) else { return };
+    while let Ok(status) = process.status() {
+        let has_pending_kill = status.shdpnd & (1 << (Signal::SIGKILL as u32 - 1)) != 0;
+        if has_pending_kill {
             return cgroup::thaw_all(container);
         }
         thread::sleep(KILL_POLL_PERIOD);
     }
-}
-
-fn has_pending_kill(status: &str) -> bool {
-    let pending = status.lines().find_map(|line| line.strip_prefix("ShdPnd:")).unwrap_or_default();
-    u64::from_str_radix(pending.trim(), 16).is_ok_and(|mask| mask & (1 << (Signal::SIGKILL as u32 - 1)) != 0)
 }
 
 /// The root of each cgroup hierarchy, as the node sees it.

@@ -86,23 +86,16 @@ impl Worker {
     /// `None` if it has exited.
     pub fn usage(&self) -> Option<Usage> {
         let pid = self.process.filter(Process::alive)?.pid;
-        let read = |file: &str| fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();
-        let (stat, status) = (read("stat"), read("status"));
-        // utime and stime are the fields 14 and 15 of proc_pid_stat(5).
-        let times = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(2);
-        let ticks: u32 = times.filter_map(|ticks| ticks.parse::<u32>().ok()).sum();
+        let process = procfs::process::Process::new(pid).ok()?;
+        let stat = process.stat().ok()?;
+        let status = process.status().ok()?;
+        let ticks = u32::try_from(stat.utime + stat.stime).ok()?;
         Some(Usage {
             cpu: (TICK * ticks).saturating_sub(self.initial_cpu),
-            memory_bytes: (number(&status, "RssAnon:") + number(&status, "VmSwap:")) << 10,
-            written_bytes: number(&read("io"), "write_bytes:"),
+            memory_bytes: (status.rssanon.unwrap_or(0) + status.vmswap.unwrap_or(0)) << 10,
+            written_bytes: process.io().map_or(0, |io| io.write_bytes),
         })
     }
-}
-
-/// The number after `key` in a file of /proc, or 0.
-pub fn number(text: &str, key: &str) -> u64 {
-    let rest = text.lines().find_map(|line| line.strip_prefix(key)).unwrap_or_default();
-    rest.split_whitespace().next().and_then(|number| number.parse().ok()).unwrap_or(0)
 }
 
 /// Moves this process into the worker's cgroup, starts the load in the background, and returns the process's ID.

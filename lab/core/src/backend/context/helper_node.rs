@@ -100,17 +100,16 @@ impl HelperPod {
 }
 
 fn parent_of(pid: i32) -> Option<i32> {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    status.lines().find_map(|line| line.strip_prefix("PPid:"))?.trim().parse().ok()
+    Some(procfs::process::Process::new(pid).ok()?.stat().ok()?.ppid)
 }
 
 /// The root cgroup would not do: on a node that is a container, it cannot have processes.
 fn join_cgroups_of_init() -> Result<()> {
-    const PATH: &str = "/proc/1/cgroup";
-    let memberships = fs::read_to_string(PATH).map_err(Error::io(PATH))?;
+    let memberships = procfs::process::Process::new(1).and_then(|init| init.cgroups());
+    let memberships = memberships.map_err(|error| Error::format("the cgroups of init", error))?.0;
     for hierarchy in cgroup::hierarchies()? {
-        let prefix = format!("{}:/", hierarchy.controllers);
-        let group = memberships.lines().find_map(|line| line.split_once(':')?.1.strip_prefix(&prefix));
+        let membership = memberships.iter().find(|one| one.controllers.join(",") == hierarchy.controllers);
+        let group = membership.and_then(|one| one.pathname.strip_prefix('/'));
         // The path does not apply where only a part of the hierarchy is mounted.
         let group = group.filter(|group| !group.starts_with("..") && hierarchy.mount_point.join(group).is_dir());
         let file = hierarchy.mount_point.join(group.unwrap_or_default()).join("cgroup.procs");

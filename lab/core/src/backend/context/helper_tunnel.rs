@@ -4,7 +4,7 @@
 //! test's machine, inserts empty lines, and the session, on the node, ends the client when they stop.
 
 use std::{
-    env, fs,
+    env,
     io::{self, BufRead, BufReader, Read, Write},
     os::{
         linux::net::SocketAddrExt,
@@ -150,7 +150,8 @@ fn copy_lines(from: impl Read, mut to: impl Write) {
 
 /// As after Ctrl-Z. Such a test cannot end its faults.
 fn is_suspended(pid: u32) -> bool {
-    fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(|status| status.contains("\nState:\tT"))
+    let stat = procfs::process::Process::new(pid.cast_signed()).and_then(|process| process.stat());
+    stat.is_ok_and(|stat| stat.state == 'T')
 }
 
 /// A child's stdin, which gets this process's lines except for the empty ones.

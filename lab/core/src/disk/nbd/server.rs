@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use procfs::net::TcpState;
 use trellis_proto::patience::stretched;
 
 use super::Export;
@@ -34,8 +35,6 @@ const OPTIONS: [&str; 5] = ["--format=raw", "--cache=writeback", "--discard=unma
 /// its process ID is recorded: a server that nobody knows could not be fenced.
 const LAUNCHER: &str = r#"read -r _ && LISTEN_PID=$$ LISTEN_FDS=1 exec "$@" 3>&1 >/dev/null </dev/null"#;
 const START_TIMEOUT: Duration = Duration::from_secs(20);
-/// The state `ESTABLISHED` in `/proc/net/tcp`.
-const ESTABLISHED: &str = "01";
 
 /// Fails unless the host has the server.
 pub(crate) fn probe() -> Result<()> {
@@ -128,13 +127,11 @@ impl Server {
     /// The connection of a VM that has lost power counts too.
     pub(crate) fn has_client(&self) -> Result<bool> {
         let Some(export) = self.running() else { return Ok(false) };
-        let SocketAddr::V4(address) = export.address else { return Ok(true) };
-        let local = format!("{:08X}:{:04X}", u32::from_ne_bytes(address.ip().octets()), address.port());
-        let table = fs::read_to_string("/proc/net/tcp").map_err(Error::io("read /proc/net/tcp"))?;
-        Ok(table.lines().any(|line| {
-            let fields: Vec<&str> = line.split_whitespace().collect();
-            matches!(fields[..], [_, address, _, ESTABLISHED, ..] if address == local)
-        }))
+        if export.address.is_ipv6() {
+            return Ok(true);
+        }
+        let sockets = procfs::net::tcp().map_err(|error| Error::format("the TCP sockets", error))?;
+        Ok(sockets.iter().any(|socket| socket.local_address == export.address && socket.state == TcpState::Established))
     }
 }
 

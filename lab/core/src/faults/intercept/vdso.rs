@@ -3,11 +3,7 @@
 //! The start of each function becomes a jump to a stub in the vDSO's padding. The write gives the process its own copy
 //! of the page. The stubs hold no offset: without a tracer they return the true time.
 
-use std::{
-    fs::{self, File},
-    io,
-    os::unix::fs::FileExt,
-};
+use std::{fs::File, io, os::unix::fs::FileExt};
 
 use trellis_sandbox::ptrace::Tracee;
 
@@ -18,7 +14,7 @@ const FUNCTIONS: [(&str, u64); 3] = [
     ("__vdso_gettimeofday", syscall::GETTIMEOFDAY),
     ("__vdso_clock_gettime", syscall::CLOCK_GETTIME),
 ];
-const AT_SYSINFO_EHDR: usize = 33;
+const AT_SYSINFO_EHDR: u64 = 33;
 const PAGE_BYTES: usize = 4096;
 const JUMP_BYTES: usize = 5;
 const STUB_BYTES: usize = 64;
@@ -104,10 +100,9 @@ impl Patch {
 
 /// A process's memory, and the address of its vDSO.
 fn open(pid: i32) -> io::Result<(File, u64)> {
-    let vector = fs::read(format!("/proc/{pid}/auxv"))?;
-    let entry = vector.chunks(16).find(|entry| integer(entry, 0, 8) == AT_SYSINFO_EHDR);
-    let base = integer(entry.ok_or(io::ErrorKind::Unsupported)?, 8, 8);
-    Ok((File::options().read(true).write(true).open(format!("/proc/{pid}/mem"))?, base as u64))
+    let vector = procfs::process::Process::new(pid).and_then(|process| process.auxv()).map_err(io::Error::other)?;
+    let base = *vector.get(&AT_SYSINFO_EHDR).ok_or(io::ErrorKind::Unsupported)?;
+    Ok((File::options().read(true).write(true).open(format!("/proc/{pid}/mem"))?, base))
 }
 
 /// Little-endian, and 0 beyond the end.

@@ -87,9 +87,11 @@ pub(crate) fn create_router(topology: &Topology, underlay_pid: i32) -> Result<()
 pub(super) fn start(lab: &Namespaces, underlay_pid: i32) -> Result<()> {
     let helper = Helper::new(lab, "egress");
     helper.stop()?;
-    let routes = format!("/proc/{underlay_pid}/net/route");
     // The default route is the last thing that slirp4netns configures.
-    let is_configured = || fs::read_to_string(&routes).is_ok_and(|t| t.contains(&format!("{TAP}\t00000000\t")));
+    let is_configured = || {
+        let routes = procfs::process::Process::new(underlay_pid).and_then(|underlay| underlay.route());
+        routes.is_ok_and(|routes| routes.iter().any(|route| route.iface == TAP && route.destination.is_unspecified()))
+    };
     wait::until_true("the removal of the previous tap device", crate::backend::helper::START_TIMEOUT, || {
         !is_configured()
     })?;
