@@ -55,7 +55,7 @@ fn start() -> anyhow::Result<()> {
     let colour = std::io::IsTerminal::is_terminal(&std::io::stderr());
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(LogWriter::default).with_ansi(colour);
     match args.log_format {
-        LogFormat::Text => log.fmt_fields(trellis_log_fields::EscapedFields).init(),
+        LogFormat::Text => log.fmt_fields(trellis_proto::log_fields::EscapedFields).init(),
         LogFormat::Json => log.json().init(),
     }
     if let Err(error) = small_pages {

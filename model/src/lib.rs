@@ -64,6 +64,7 @@ pub mod strict;
 mod struct_fields;
 pub mod table;
 pub mod taints;
+pub mod thresholds;
 pub mod tunnel;
 pub mod validate;
 pub mod virtual_ip;

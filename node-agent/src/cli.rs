@@ -205,6 +205,6 @@ fn start_log(format: LogFormat) {
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
     match format {
         LogFormat::Json => log.json().init(),
-        LogFormat::Text => log.fmt_fields(trellis_log_fields::EscapedFields).with_ansi(colour).init(),
+        LogFormat::Text => log.fmt_fields(trellis_proto::log_fields::EscapedFields).with_ansi(colour).init(),
     }
 }

@@ -61,6 +61,8 @@ pub mod export;
 pub mod file;
 pub mod heartbeat;
 pub mod identity;
+#[cfg(target_os = "linux")]
+pub mod log_fields;
 pub mod monitoring;
 pub mod node_config;
 pub mod passphrase;

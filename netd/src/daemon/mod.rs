@@ -112,7 +112,7 @@ pub fn main(version: &'static str) -> anyhow::Result<()> {
         .with_ansi(std::io::stderr().is_terminal())
         .with_writer(std::io::stderr);
     match arguments.log_format {
-        LogFormat::Text => log.fmt_fields(trellis_log_fields::EscapedFields).init(),
+        LogFormat::Text => log.fmt_fields(trellis_proto::log_fields::EscapedFields).init(),
         LogFormat::Json => log.json().init(),
     }
     if let Some(Command::Firewall(query)) = &arguments.command {

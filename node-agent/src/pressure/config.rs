@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use trellis_thresholds::{Amount, BySignal, list, thresholds};
-pub use trellis_thresholds::{ConfigError, Signal};
+use trellis_model::thresholds::{Amount, BySignal, list, thresholds};
+pub use trellis_model::thresholds::{ConfigError, Signal};
 
 const MIB: u64 = 1 << 20;
 const MAX_DURATION_SECONDS: u64 = 24 * 60 * 60;

@@ -7,8 +7,8 @@ use std::path::Path;
 
 use rustix::fs::Mode;
 use rustix::mount::{self, FsMountFlags, FsOpenFlags, MountAttrFlags};
+use trellis_model::thresholds::{Signal, thresholds};
 use trellis_sandbox::cgroup::{CgroupRoot, Cgroups, Version};
-use trellis_thresholds::{Signal, thresholds};
 
 use super::facts::{Grade, Line};
 

@@ -1,5 +1,4 @@
 //! Keeps each log entry on one line, so that quoted text cannot pass for another entry.
-#![forbid(unsafe_code)]
 
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};

@@ -1,9 +1,8 @@
 //! Eviction signals and thresholds, shared by the node agent and `trellis node check`.
-#![forbid(unsafe_code)]
 
 use std::collections::BTreeMap;
 
-use trellis_model::quantity::Quantity;
+use crate::quantity::Quantity;
 
 const MIB: u64 = 1 << 20;
 
