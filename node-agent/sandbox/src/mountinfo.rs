@@ -1,5 +1,7 @@
 //! The parser for `/proc/PID/mountinfo`; see proc_pid_mountinfo(5).
 //!
+//! The `procfs` crate leaves the escapes in paths, and fails if any path is not UTF-8.
+//!
 //! The file is bytes, not text: one mount point that is not UTF-8 must not hide the others.
 
 use std::borrow::Cow;

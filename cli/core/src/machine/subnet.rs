@@ -6,6 +6,7 @@ use ipnetwork::{IpNetwork, Ipv4Network};
 
 /// The smallest directly attached IPv4 network that has the address, or else the address alone.
 pub fn of(address: IpAddr) -> IpNetwork {
+    // `procfs` refuses the whole table for one large metric, which some kernels print as a negative number.
     find(&std::fs::read_to_string("/proc/self/net/route").unwrap_or_default(), address)
 }
 

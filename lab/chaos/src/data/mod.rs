@@ -126,7 +126,7 @@ impl<'a> DataChecks<'a> {
         let token = format!("{:08x}", rand::random::<u32>());
         let program = match &check.client {
             DataClient::Commands(commands) => Program::of_commands(check, commands, &lookup)?,
-            DataClient::Process(process) => Program::of_process(check, process),
+            DataClient::Process(process) => Program::of_process(check, process)?,
             DataClient::Preset(preset) => presets::program(check, preset, &lookup)?,
         };
         let driver = program.driver.clone();
