@@ -10,11 +10,7 @@ use trellis_model::resource::is_custom_group;
 use trellis_model::selector::LabelSelector;
 use trellis_model::{AnyObject, Resource, conditions, node_loss};
 
-use crate::crd::CustomScale;
-use crate::encode::key_of;
-use crate::ops::Ops;
 use crate::queries::controller_of;
-use crate::stored::stored;
 
 /// The objects of the budget's Namespace that its numbers depend on.
 pub trait Lookup {
@@ -24,17 +20,6 @@ pub trait Lookup {
     fn custom_replicas(&self, owner: &OwnerReference) -> Option<i32>;
     /// Whether a node is dead or deleted, so that the status of its Pods is stale.
     fn is_node_lost(&self, node: &str) -> bool;
-}
-
-/// [`Lookup::custom_replicas`] on this member's replica.
-pub fn stored_custom_replicas(ops: &Ops, namespace: &str, owner: &OwnerReference) -> Option<i32> {
-    let (store, (group, _)) = (ops.store(), owner.api_version.split_once('/')?);
-    let definition = ops.admission().catalog().of_kind(store, group, &owner.kind)?;
-    let found = store.get(&key_of(definition.version("")?, namespace, &owner.name));
-    let found = found.filter(|found| found.object.index.uid == owner.uid)?;
-    let object = serde_json::from_slice(&found.object.json).ok()?;
-    let definition = stored(store, "", &definition.key.name).ok()??;
-    Some(CustomScale::of(&definition, &object).ok()?.replicas)
 }
 
 /// The numbers of a budget.

@@ -42,7 +42,7 @@ pub const CA_KEY: &str = "cluster/ca-key";
 pub const TOKEN_KEYS: &str = "cluster/token-keys";
 /// The key of the CA that a rotation introduces, sealed.
 pub const NEXT_CA_KEY: &str = "cluster/next-ca-key";
-/// See [`crate::front_proxy`].
+/// See [`crate::keys::front_proxy`].
 pub const FRONT_PROXY_CA: &str = "cluster/front-proxy-ca";
 /// The gossip keys, sealed. Absent until their first rotation.
 pub const GOSSIP_KEYS: &str = "cluster/gossip-keys";

@@ -8,8 +8,6 @@ use futures::future::BoxFuture;
 use serde::Deserialize;
 use trellis_model::k8s_openapi::ByteString;
 
-use crate::ops::Ops;
-
 /// A Service's port.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct ServicePort {
@@ -115,18 +113,15 @@ pub(crate) struct PostError {
 /// Sends requests to webhooks.
 pub trait WebhookClient: fmt::Debug + Send + Sync {
     /// The body of a successful response. The caller enforces the timeout, possibly on a runtime without sockets.
-    fn post<'a>(&'a self, ops: &'a Ops, post: Post<'a>) -> BoxFuture<'a, Result<Bytes, CallError>>;
+    fn post<'a>(&'a self, post: Post<'a>) -> BoxFuture<'a, Result<Bytes, CallError>>;
 }
 
-impl Ops {
-    pub(crate) async fn post(&self, post: Post<'_>) -> Result<Bytes, PostError> {
-        let (endpoint, timeout) = (post.endpoint, post.timeout);
-        let result = match self.admission().webhook_client() {
-            Some(client) => {
-                tokio::time::timeout(timeout, client.post(self, post)).await.unwrap_or(Err(CallError::Timeout))
-            }
-            None => Err(CallError::Connection("this member is still starting".into())),
-        };
-        result.map_err(|source| PostError { url: endpoint.url.clone(), seconds: timeout.as_secs(), source })
-    }
+/// Calls a webhook within its timeout. A member has no client until it has started.
+pub(crate) async fn send(client: Option<&dyn WebhookClient>, post: Post<'_>) -> Result<Bytes, PostError> {
+    let (endpoint, timeout) = (post.endpoint, post.timeout);
+    let result = match client {
+        Some(client) => tokio::time::timeout(timeout, client.post(post)).await.unwrap_or(Err(CallError::Timeout)),
+        None => Err(CallError::Connection("this member is still starting".into())),
+    };
+    result.map_err(|source| PostError { url: endpoint.url.clone(), seconds: timeout.as_secs(), source })
 }

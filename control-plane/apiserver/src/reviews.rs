@@ -193,7 +193,7 @@ async fn review_access(
     if !only_in.is_empty() && access.namespace() != only_in {
         return Err(ApiError::BadRequest(format!("spec.resourceAttributes.namespace must be {only_in:?}")));
     }
-    let reason = ops.try_decide(subject, &access).await?;
+    let reason = ops.auth().try_decide(subject, &access).await?;
     let allowed = reason.is_some();
     Ok(SubjectAccessReviewStatus { allowed, reason: reason.filter(|r| !r.is_empty()), ..Default::default() })
 }
@@ -209,7 +209,7 @@ async fn review_rules(
     }
     ops.backend().read_barrier().await?;
     let mut status = SubjectRulesReviewStatus::default();
-    for rule in ops.rules_of(caller, namespace) {
+    for rule in ops.auth().rules_of(caller, namespace) {
         let (verbs, non_resource_urls) = (rule.verbs, rule.non_resource_urls);
         if non_resource_urls.as_ref().is_some_and(|urls| !urls.is_empty()) {
             status.non_resource_rules.push(NonResourceRule { verbs, non_resource_urls });
@@ -223,7 +223,7 @@ async fn review_rules(
 
 /// The user of a token, and those of `audiences` that the token is valid for.
 async fn token_holder(ops: &Ops, token: &str, audiences: &[&str]) -> Result<(UserInfo, Vec<String>), ApiError> {
-    if let Some(user) = ops.oidc_user(token).await? {
+    if let Some(user) = ops.auth().oidc_user(token).await? {
         if !audiences.contains(&API_AUDIENCE) {
             return Err(ApiError::Unauthenticated(format!(
                 "token audiences: an ID token is valid only for {API_AUDIENCE}"
@@ -231,7 +231,7 @@ async fn token_holder(ops: &Ops, token: &str, audiences: &[&str]) -> Result<(Use
         }
         return Ok((user.info().clone(), vec![API_AUDIENCE.to_owned()]));
     }
-    let claims = ops.verify_token(token, audiences).await?;
+    let claims = ops.auth().verify_token(token, audiences).await?;
     Ok((claims.user(), claims.aud.into_iter().filter(|audience| audiences.contains(&audience.as_str())).collect()))
 }
 

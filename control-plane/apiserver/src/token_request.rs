@@ -58,7 +58,7 @@ pub async fn create(ops: &Ops, caller: &Caller, namespace: &str, name: &str, jso
     object["metadata"] = json!({"name": name, "namespace": namespace});
     object["spec"]["audiences"] = json!(claims.aud);
     object["spec"]["expirationSeconds"] = seconds.into();
-    let token = ops.sign_token(&claims).await?;
+    let token = ops.auth().sign_token(&claims).await?;
     with_status(object, json!({"token": token, "expirationTimestamp": expires.to_string()}))
 }
 

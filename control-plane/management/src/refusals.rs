@@ -21,7 +21,7 @@ pub async fn collect(cluster: &ClusterOps, request: &RefusalsRequest) -> Refusal
     others.retain(|other| !request.local && other.member.id != cluster.consensus.id());
     let calls = others.iter().map(|other| ask(cluster, &other.member.api_address, &request.namespace));
     let answers = join_all(calls).await;
-    let mut refusals = cluster.ops.refusals(&request.namespace);
+    let mut refusals = cluster.ops.auth().refusals(&request.namespace);
     let mut unreachable_members = Vec::new();
     for (other, answer) in others.into_iter().zip(answers) {
         match answer {

@@ -10,7 +10,7 @@ use http::header;
 use http_body_util::Full;
 use tokio::sync::Semaphore;
 use trellis_apiserver::admission::AlternateVersion;
-use trellis_apiserver::ops::Ops;
+use trellis_apiserver::ops::{Ops, WeakOps};
 use trellis_apiserver::outbound::{CallError, Endpoint, Post, WebhookClient};
 
 use crate::aggregation::{AggregatedWebhooks, Aggregator};
@@ -28,11 +28,13 @@ pub fn connect_webhooks(
     aggregator: &Aggregator,
     alternate_versions: &'static [AlternateVersion],
 ) {
-    let client = Webhooks { dialer, aggregated: AggregatedWebhooks::new(aggregator), known: Mutex::default() };
+    let aggregated = AggregatedWebhooks::new(aggregator);
+    let client = Webhooks { ops: ops.downgrade(), dialer, aggregated, known: Mutex::default() };
     ops.admission().set_transport(Arc::new(client), alternate_versions);
 }
 
 struct Webhooks {
+    ops: WeakOps,
     dialer: Dialer,
     aggregated: AggregatedWebhooks,
     known: Mutex<HashMap<Endpoint, Arc<Webhook>>>,
@@ -53,7 +55,7 @@ impl std::fmt::Debug for Webhooks {
 }
 
 impl WebhookClient for Webhooks {
-    fn post<'a>(&'a self, ops: &'a Ops, post: Post<'a>) -> BoxFuture<'a, Result<Bytes, CallError>> {
+    fn post<'a>(&'a self, post: Post<'a>) -> BoxFuture<'a, Result<Bytes, CallError>> {
         Box::pin(async move {
             let webhook = self.webhook(post.endpoint)?;
             let _call = webhook.calls.acquire().await;
@@ -67,7 +69,8 @@ impl WebhookClient for Webhooks {
                 Some(server) => Arc::clone(server),
                 None => self.aggregated.route(&mut request)?,
             };
-            let response = server.send(ops, request, true).await?;
+            let ops = self.ops.upgrade().ok_or_else(|| CallError::Connection("this member is stopping".into()))?;
+            let response = server.send(&ops, request, true).await?;
             read_success(response, post.max_response_bytes).await
         })
     }

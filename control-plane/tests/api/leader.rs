@@ -2,7 +2,7 @@
 
 use tokio::sync::{mpsc, watch};
 use trellis_apiserver::auth::Caller;
-use trellis_apiserver::ops::{ApiError, Ops, Target, WriteOptions};
+use trellis_apiserver::ops::{ApiError, Call, Ops, Target, WriteOptions, WriteRequest};
 use trellis_base::leader::while_leading;
 use trellis_control_plane::run::Running;
 use trellis_model::Resource;
@@ -24,7 +24,12 @@ async fn ops_of_this_term(member: &Running) -> Ops {
 
 async fn write(ops: &Ops, name: &str) -> Result<(), ApiError> {
     let (target, json) = (Target::new(Resource::ConfigMap, "default", ""), config(name).to_string());
-    ops.create(&Caller::System("test"), &target, json.as_bytes(), &WriteOptions::default()).await.map(drop)
+    ops.write(
+        Call::new(&Caller::System("test"), &target, &WriteOptions::default()),
+        WriteRequest::create(json.as_bytes()),
+    )
+    .await
+    .map(drop)
 }
 
 fn is_fenced_out<T>(result: Result<T, ApiError>) -> bool {

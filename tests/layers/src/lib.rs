@@ -13,23 +13,6 @@ use rules::Rule;
 /// A crate's directory, or `DIRECTORY/**` for every crate in and below it, and what must hold there.
 const RULES: &[(&str, Rule)] = &[
     ("control-plane/**", Rule::NoCycle),
-    // `Ops` holds the state of the others, and they call back into it: a policy asks for authorization and conversions.
-    (
-        "control-plane/apiserver",
-        Rule::OnlyCycleOf(&[
-            "admission",
-            "audit",
-            "auth",
-            "cluster_config",
-            "conversion",
-            "disruption",
-            "front_proxy",
-            "keys",
-            "ops",
-            "outbound",
-            "virtual_ips",
-        ]),
-    ),
     ("cli/**", Rule::NoCycle),
     ("lib/backup", Rule::NoCycle),
     ("netd", Rule::Layers(&[&["daemon"], &["sources"], &["engine"], &["subsystems"], &["state"], &["kernel"]])),

@@ -12,8 +12,6 @@ pub(crate) enum Rule {
     Layers(&'static [&'static [&'static str]]),
     /// No cycle among the top-level modules.
     NoCycle,
-    /// Takes the place of `NoCycle` for one crate: exactly these top-level modules are in a cycle.
-    OnlyCycleOf(&'static [&'static str]),
     /// No cycle among the children of this top-level module.
     NoCycleIn(&'static str),
     /// The most top-level modules that have a file of their own.
@@ -33,11 +31,6 @@ pub(crate) fn check(workspace: &Path, rules: &[(&str, Rule)]) -> Vec<String> {
             all.push(format!("{pattern}: no such crate"));
         }
         for member in selected {
-            let has_exception =
-                rules.iter().any(|(name, rule)| *name == member && matches!(rule, Rule::OnlyCycleOf(_)));
-            if has_exception && matches!(rule, Rule::NoCycle) {
-                continue;
-            }
             let violations = rule.violations(&workspace.join(member));
             all.extend(violations.iter().map(|violation| format!("{member}: {violation}")));
         }
@@ -61,7 +54,6 @@ impl Rule {
                 if violations.is_empty() { cycles(&library, &[]) } else { violations }
             }
             Self::NoCycle => cycles(&Crate::read(directory), &[]),
-            Self::OnlyCycleOf(known) => other_cycles(&Crate::read(directory), known),
             Self::NoCycleIn(parent) => {
                 let library = Crate::read(directory);
                 if !library.top_level_modules.iter().any(|name| name == parent) {
@@ -101,16 +93,6 @@ fn outside_of_layers(library: &Crate, layers: &[&[&str]]) -> Vec<String> {
 
 fn cycles(library: &Crate, parent: &[String]) -> Vec<String> {
     imports_in_cycles(library, parent).into_iter().map(describe_cycle).collect()
-}
-
-/// A module that has left the cycle must leave `known` too, so that it cannot return.
-fn other_cycles(library: &Crate, known: &[&str]) -> Vec<String> {
-    let imports = imports_in_cycles(library, &[]);
-    let freed = known.iter().filter(|name| imports.iter().all(|import| import.module[0] != **name));
-    let mut violations: Vec<String> = freed.map(|name| format!("{name} is in no cycle")).collect();
-    let others = imports.into_iter().filter(|import| !known.contains(&import.module[0].as_str()));
-    violations.extend(others.map(describe_cycle));
-    violations
 }
 
 /// One import for each edge of a cycle among the children of `parent`.

@@ -77,14 +77,6 @@ fn a_cycle_is_reported_with_its_imports() {
 }
 
 #[test]
-fn a_known_cycle_may_neither_grow_nor_stay_listed() {
-    let known = || Rule::OnlyCycleOf(&["left", "right"]);
-    assert_eq!(violations("a/b", known(), "use crate::left::Left;"), [""; 0]);
-    assert_eq!(violations("a/b", known(), "use crate::top::Item;"), ["a/b: in a cycle: top uses left::Left"]);
-    assert_eq!(violations("a/b", known(), ""), ["a/b: left is in no cycle", "a/b: right is in no cycle"]);
-}
-
-#[test]
 fn a_crate_may_reach_a_limit_but_not_pass_it() {
     assert_eq!(violations("a/**", Rule::MaxModules(3), ""), [""; 0]);
     assert_eq!(violations("a/**", Rule::MaxModules(2), ""), ["a/b: 3 top-level modules, and the limit is 2"]);

@@ -6,9 +6,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use serde_json::{Value, json};
 use trellis_model::Resource;
 
+use super::AlternateVersion;
 use crate::auth::{Caller, UserInfo};
-use crate::ops::WriteOptions;
-use crate::ops::delete::{DeleteArgs, Propagation};
+use crate::deletion::{DeleteArgs, delete_options};
 use crate::target::Target;
 
 const MAX_WARNINGS: usize = 64;
@@ -39,6 +39,21 @@ impl Operation {
             Self::Connect => "CONNECT",
         }
     }
+}
+
+/// How a write is to be done.
+#[derive(Debug, Clone, Default)]
+pub struct WriteOptions {
+    /// Made once per logical write and kept over retries; empty: none.
+    pub request_id: String,
+    /// Do everything but store.
+    pub dry_run: bool,
+    /// The `fieldManager` that webhooks and policies receive.
+    pub field_manager: String,
+    /// Set if the request came in another version than the stored one of a built-in kind.
+    pub alternate_version: Option<&'static AlternateVersion>,
+    /// Collects what webhooks and policies say about the request.
+    pub notes: Notes,
 }
 
 /// The warnings and audit annotations that admission attaches to one request, whether or not it succeeds.
@@ -164,26 +179,4 @@ impl<'a> Attributes<'a> {
         }
         options
     }
-}
-
-/// `args` as `DeleteOptions`.
-pub(crate) fn delete_options(args: &DeleteArgs) -> Value {
-    let mut options = json!({"kind": "DeleteOptions"});
-    if let Some(seconds) = args.grace_seconds {
-        options["gracePeriodSeconds"] = seconds.into();
-    }
-    if !args.uid.is_empty() {
-        options["preconditions"]["uid"] = args.uid.as_str().into();
-    }
-    if args.revision != 0 {
-        options["preconditions"]["resourceVersion"] = args.revision.to_string().into();
-    }
-    if args.orphan {
-        options["propagationPolicy"] = "Orphan".into();
-    } else if args.foreground {
-        options["propagationPolicy"] = "Foreground".into();
-    } else if args.otherwise == Propagation::Background {
-        options["propagationPolicy"] = "Background".into();
-    }
-    options
 }

@@ -75,7 +75,8 @@ fn reinvoke_plugins(review: &mut Review<'_>) -> Result<(), ApiError> {
     let Some(mut object) = review.object.typed().cloned() else { return Ok(()) };
     let Attributes { caller, kind, subresource, .. } = *review.attributes;
     let part = kind.info().subresources.iter().copied().find(|part| part.name() == subresource);
-    let plugins = review.ops.admission().mutate(caller, review.old(), &mut object, part.unwrap_or(Subresource::Main));
+    let plugins =
+        review.context.admission().mutate(caller, review.old(), &mut object, part.unwrap_or(Subresource::Main));
     plugins.map_err(|rejection| rejection.error)?;
     if review.object.typed() != Some(&object) {
         review.object = Payload::owned(object);

@@ -30,7 +30,7 @@ pub(super) fn applies_to(request: &Attributes<'_>) -> bool {
 pub(super) async fn check(review: &Review<'_>) -> Result<(), ApiError> {
     let Some(object) = review.object.typed().filter(|_| applies_to(review.attributes)) else { return Ok(()) };
     let old = review.old();
-    policy::authorize_params(review.ops, review.attributes.caller, object, old).await?;
+    policy::authorize_params(review.context, review.attributes.caller, object, old).await?;
     let mut causes = match (object, old) {
         (AnyObject::CustomResourceDefinition(new), Some(AnyObject::CustomResourceDefinition(old))) => {
             if new.spec == old.spec { Vec::new() } else { crd::check_change(new, Some(old)).await }

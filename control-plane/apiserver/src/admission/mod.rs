@@ -13,6 +13,8 @@
 
 mod attributes;
 mod certificate_requests;
+mod context;
+mod conversion;
 mod custom_resources;
 mod default_tolerations;
 mod dynamic;
@@ -27,6 +29,7 @@ mod node_path;
 mod node_release;
 mod outdated;
 mod owner_references;
+pub mod ownership;
 mod pipeline;
 mod pod_security;
 mod policy;
@@ -49,8 +52,10 @@ mod topology_labels;
 mod user_namespaces;
 mod webhook;
 
-pub(crate) use attributes::{Attributes, delete_options};
-pub use attributes::{Notes, Operation};
+pub(crate) use attributes::Attributes;
+pub use attributes::{Notes, Operation, WriteOptions};
+pub(crate) use context::Context;
+pub(crate) use conversion::stored_api_version;
 pub(crate) use dynamic::Hooks;
 pub use held_releases::HELD_RELEASE_PREFIX;
 pub use matching::AlternateVersion;
@@ -62,7 +67,7 @@ pub(crate) use pipeline::{Fate, Settled};
 pub use policy::type_warnings;
 pub(crate) use review::{Payload, Review, View};
 pub use service_allocation::restored as restored_services;
-pub(crate) use status::{status_metadata, written_part};
+pub(crate) use status::{is_status_report, status_metadata, written_part};
 pub(crate) use topology_labels::add_topology_labels;
 pub use topology_labels::copy_topology_labels;
 use trellis_model::{AnyObject, Subresource};

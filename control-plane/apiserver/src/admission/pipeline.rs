@@ -12,17 +12,16 @@ use trellis_model::{AnyObject, CRD_FINALIZER, FieldError, Resource, Subresource}
 use trellis_store::{Derived, Key, LimitExceeded, MAX_OBJECT_BYTES, Op, Store, Stored, Versioned};
 use uuid::Uuid;
 
+use super::conversion::Conversions;
+use super::ownership::{is_applied, record_controller_update, set_defaults_and_owner};
 use super::{
-    AlternateVersion, Attributes, Hooks, PLUGINS, Request, outdated, owner_references, spelling, stored_data_source,
-    written_part,
+    AlternateVersion, Attributes, Hooks, PLUGINS, Request, is_status_report, outdated, owner_references, spelling,
+    stored_data_source, written_part,
 };
 use crate::auth::Caller;
-use crate::conversion::Conversions;
 use crate::crd::Catalog;
 use crate::encode::{Encoded, decode, encode};
 use crate::error::ApiError;
-use crate::ops::admit::is_status_report;
-use crate::ops::ownership::{is_applied, record_controller_update, set_defaults_and_owner};
 use crate::outbound::WebhookClient;
 use crate::raw_spec::RawSpec;
 use crate::seal::Sealer;

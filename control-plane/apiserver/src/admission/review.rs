@@ -9,10 +9,9 @@ use trellis_model::canonical::canonicalize;
 use trellis_model::selector::LabelSelector;
 use trellis_model::{AnyObject, Resource, Subresource};
 
-use super::{Attributes, Matcher, Operation, Version, priority, spelling};
+use super::{Attributes, Context, Matcher, Operation, Version, priority, spelling};
 use crate::encode::key_of;
 use crate::error::{ApiError, Denial};
-use crate::ops::Ops;
 use trellis_store::Versioned;
 
 /// The object or the old object of a request.
@@ -72,7 +71,7 @@ pub(crate) struct View {
 
 /// See the module.
 pub(crate) struct Review<'a> {
-    pub ops: &'a Ops,
+    pub context: &'a Context,
     pub attributes: &'a Attributes<'a>,
     pub(super) object: Payload<'a>,
     old: Payload<'a>,
@@ -86,9 +85,9 @@ pub(crate) struct Review<'a> {
 }
 
 impl<'a> Review<'a> {
-    pub fn new(ops: &'a Ops, attributes: &'a Attributes<'a>, object: Payload<'a>, old: Payload<'a>) -> Self {
+    pub fn new(context: &'a Context, attributes: &'a Attributes<'a>, object: Payload<'a>, old: Payload<'a>) -> Self {
         let (equivalents, reinvocable) = Default::default();
-        Self { ops, attributes, object, old, equivalents, round: 0, changes: 0, reinvocable }
+        Self { context, attributes, object, old, equivalents, round: 0, changes: 0, reinvocable }
     }
 
     pub(crate) fn into_object(self) -> Payload<'a> {
@@ -123,7 +122,7 @@ impl<'a> Review<'a> {
     }
 
     fn stored_namespace(&self, name: &str) -> Result<Arc<Versioned>, ApiError> {
-        let found = self.ops.store().get(&key_of(Resource::Namespace, "", name));
+        let found = self.context.store().get(&key_of(Resource::Namespace, "", name));
         found.ok_or_else(|| ApiError::not_found(Resource::Namespace, name))
     }
 
@@ -144,9 +143,9 @@ impl<'a> Review<'a> {
 
     fn equivalents(&self) -> &[Version] {
         self.equivalents.get_or_init(|| {
-            let (kind, admission) = (self.attributes.kind, self.ops.admission());
+            let (kind, admission) = (self.attributes.kind, self.context.admission());
             if kind.is_custom() {
-                let definition = admission.catalog().get(self.ops.store(), &kind.qualified_plural());
+                let definition = admission.catalog().get(self.context.store(), &kind.qualified_plural());
                 return definition.iter().flat_map(|definition| definition.resources()).map(Version::of).collect();
             }
             let alternates = admission.alternate_versions().iter().filter(|alternate| alternate.kind == kind);
@@ -175,7 +174,7 @@ impl<'a> Review<'a> {
         if value["apiVersion"] == version.kind.api_version() {
             return Ok(Arc::clone(value));
         }
-        self.ops.convert_value(version.kind, Value::clone(value)).await.map(Arc::new)
+        self.context.convert_value(version.kind, Value::clone(value)).await.map(Arc::new)
     }
 
     fn request(&self, version: Version) -> Value {
@@ -248,7 +247,7 @@ impl<'a> Review<'a> {
         if let Some(alternate) = version.alternate {
             value = (alternate.to_stored)(value, self.object.value());
         } else if version.name() != kind.version() {
-            value = self.ops.convert_value(kind, value).await?;
+            value = self.context.convert_value(kind, value).await?;
         }
         canonicalize(kind, &mut value);
         let (mut object, _) = AnyObject::from_value(kind, &value).map_err(|error| unusable(&error.to_string()))?;

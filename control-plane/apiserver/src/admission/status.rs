@@ -3,6 +3,13 @@
 use trellis_model::storage::csi;
 use trellis_model::{AnyObject, Resource, Subresource};
 
+use crate::auth::Caller;
+
+/// Whether a node writes a status. That is stored as sent: an agent writes again while the stored one differs from its own.
+pub(crate) fn is_status_report(caller: &Caller, part: Subresource) -> bool {
+    part == Subresource::Status && matches!(caller, Caller::Peer(_)) && !caller.is_trusted()
+}
+
 /// The fields of `metadata` that a write to the status of this kind stores. Kubernetes decides this kind by kind.
 pub(crate) fn status_metadata(kind: Resource) -> &'static [&'static str] {
     let keeps_metadata = matches!(

@@ -9,7 +9,7 @@ use trellis_model::k8s_openapi::jiff::Timestamp;
 use super::policy::{API_VERSION, Decision, Level, Stage};
 use super::{Auditor, Source};
 use crate::auth::UserInfo;
-use crate::ops::yaml_to_json;
+use crate::body::yaml_to_json;
 
 /// A larger body is left out.
 const MAX_BODY_BYTES: usize = 256 * 1024;

@@ -22,9 +22,8 @@ pub use event::{Attributes, ObjectRef, Outcome};
 pub use log::LogOptions;
 pub use policy::{Policy, PolicyError};
 
-use crate::admission::delete_options;
 use crate::auth::Caller;
-use crate::ops::delete::DeleteArgs;
+use crate::deletion::{DeleteArgs, delete_options};
 use event::Record;
 use policy::{Level, Stage};
 

@@ -6,7 +6,7 @@ use trellis_model::names::check_dns1123_subdomain;
 
 use super::Attributes;
 use crate::auth::UserInfo;
-use crate::ops::yaml_to_json;
+use crate::body::yaml_to_json;
 
 pub(super) const API_VERSION: &str = "audit.k8s.io/v1";
 

@@ -7,23 +7,22 @@ use trellis_model::rbac::{Access, ResourceAccess};
 use trellis_proto::pki::UserSubject;
 use trellis_proto::server::{Login, PeerInfo};
 
-use super::Caller;
 use super::token::{API_AUDIENCE, invalid};
 use super::user::{Token, User, UserInfo, split_service_account};
-use crate::audit;
+use super::{Auth, Caller};
 use crate::error::ApiError;
-use crate::ops::Ops;
 
 const IMPERSONATE: &str = "impersonate-";
 /// Each header is authorized separately.
 const MAX_IMPERSONATION_HEADERS: usize = 64;
 
-impl Ops {
-    /// Who sent a request; `None` if it has no credential. A client certificate takes precedence over a token.
-    ///
-    /// # Errors
-    /// [`ApiError::Unauthenticated`] for a bad credential, [`ApiError::Forbidden`] if the caller may not impersonate.
-    pub async fn authenticate(&self, headers: &HeaderMap, extensions: &Extensions) -> Result<Option<Caller>, ApiError> {
+impl Auth {
+    /// The holder of a request's certificate or, without one, its token.
+    pub(crate) async fn identify(
+        &self,
+        headers: &HeaderMap,
+        extensions: &Extensions,
+    ) -> Result<Option<Caller>, ApiError> {
         let caller = match extensions.get::<PeerInfo>().and_then(certificate_holder) {
             Some(caller) => caller,
             None => {
@@ -35,11 +34,7 @@ impl Ops {
                 Caller::User(user)
             }
         };
-        audit::authenticated(&caller);
-        let Some(wanted) = impersonated(headers)? else { return Ok(Some(caller)) };
-        let user = self.impersonate(&caller, wanted).await?;
-        audit::impersonating(&user);
-        Ok(Some(user))
+        Ok(Some(caller))
     }
 
     async fn token_holder(&self, token: &str) -> Result<User, ApiError> {
@@ -51,8 +46,10 @@ impl Ops {
         Ok(User { token: Some(Token::ServiceAccount(claims)), ..user })
     }
 
-    async fn impersonate(&self, caller: &Caller, wanted: UserInfo) -> Result<Caller, ApiError> {
+    /// The user that the headers ask to act as, if they do.
+    pub(crate) async fn impersonate(&self, caller: &Caller, headers: &HeaderMap) -> Result<Option<Caller>, ApiError> {
         const AUTHENTICATION: &str = "authentication.k8s.io";
+        let Some(wanted) = impersonated(headers)? else { return Ok(None) };
         let access =
             |group, resource, name| ResourceAccess { verb: "impersonate", group, resource, name, ..Default::default() };
         let account = split_service_account(&wanted.name);
@@ -76,7 +73,7 @@ impl Ops {
         };
         tracing::info!(%caller, user = ?wanted.name, ?groups, "impersonating");
         let token = if let Caller::User(own) = caller { own.token.clone() } else { None };
-        Ok(Caller::User(User { token, ..User::new(UserInfo { groups, ..wanted }) }))
+        Ok(Some(Caller::User(User { token, ..User::new(UserInfo { groups, ..wanted }) })))
     }
 }
 

@@ -8,10 +8,8 @@ use trellis_model::rbac::{Access, ResourceAccess};
 use trellis_proto::identity::Identity;
 
 use super::user::{Grant, MASTERS, Token, User};
-use super::{Caller, Rule, Verb, default_roles, rules};
-use crate::audit;
+use super::{Auth, Caller, Rule, Verb, default_roles, rules};
 use crate::error::ApiError;
-use crate::ops::Ops;
 use crate::target::Target;
 
 /// The access that `verb` on `target` or one of its subresources needs.
@@ -33,9 +31,9 @@ pub fn access_to<'a>(verb: &'a str, target: &'a Target, subresource: &'a str) ->
 }
 
 /// Logs a refusal and returns it in Kubernetes' words.
-fn refuse(ops: &Ops, caller: &Caller, access: &Access<'_>) -> ApiError {
+fn refuse(auth: &Auth, caller: &Caller, access: &Access<'_>) -> ApiError {
     tracing::warn!(%caller, %access, "refused");
-    ops.refusal_log().record(caller, access);
+    auth.refusal_log.record(caller, access);
     let what = match *access {
         Access::Path { .. } => "the request".to_owned(),
         Access::Resource(ResourceAccess { group, resource, name, .. }) => {
@@ -78,25 +76,19 @@ fn node_rules(caller: &Caller) -> Vec<PolicyRule> {
     all
 }
 
-impl Ops {
-    /// Checks that the caller may make a request. Pass the returned caller to the operations that serve it: they then
-    /// accept the steps that the request consists of, such as the update behind `patch deployments/scale`.
-    ///
-    /// # Errors
-    /// [`ApiError::Forbidden`]; [`ApiError::Unauthenticated`] if the caller's token is no longer valid.
-    pub async fn authorize(&self, caller: &Caller, access: &Access<'_>) -> Result<Caller, ApiError> {
-        audit::start_with(access, None);
-        let decision = self.require(caller, access).await;
-        audit::decision(decision.as_deref().ok());
-        decision?;
-        Ok(match caller {
-            Caller::User(user) => Caller::User(User { grant: Some(Arc::new(Grant::of(access))), ..user.clone() }),
+impl Caller {
+    /// The same caller, whose current request has been authorized for `access`.
+    pub(crate) fn granted(&self, access: &Access<'_>) -> Self {
+        match self {
+            Self::User(user) => Self::User(User { grant: Some(Arc::new(Grant::of(access))), ..user.clone() }),
             other => other.clone(),
-        })
+        }
     }
+}
 
+impl Auth {
     /// Why the access is allowed, or the refusal.
-    pub(super) async fn require(&self, caller: &Caller, access: &Access<'_>) -> Result<String, ApiError> {
+    pub(crate) async fn require(&self, caller: &Caller, access: &Access<'_>) -> Result<String, ApiError> {
         if let Caller::User(User { token: Some(token), .. }) = caller {
             match token {
                 Token::ServiceAccount(claims) => self.check_claims(claims).await?,
@@ -116,7 +108,7 @@ impl Ops {
         let reason = self.decide_locally(caller, access);
         // The binding may be newer than this replica.
         if reason.is_none() && matches!(caller, Caller::User(_)) {
-            self.backend().read_barrier().await?;
+            self.backend.read_barrier().await?;
             return Ok(self.decide_locally(caller, access));
         }
         Ok(reason)

@@ -4,9 +4,8 @@ use trellis_model::k8s_openapi::api::rbac::v1::{PolicyRule, RoleRef};
 use trellis_model::rbac::{self, Access, ResourceAccess};
 use trellis_model::{AnyObject, Resource};
 
-use super::{Caller, default_roles, methods};
+use super::{Auth, Caller, default_roles, methods};
 use crate::error::ApiError;
-use crate::ops::Ops;
 
 /// A rule stands for the product of its lists, and each permission is compared with each of the user's rules.
 const MAX_PERMISSIONS: usize = 20_000;
@@ -24,7 +23,7 @@ fn changes_only_lifetime(old: &AnyObject, new: &AnyObject) -> bool {
     without_lifetime(old) == without_lifetime(new)
 }
 
-impl Ops {
+impl Auth {
     /// Refuses a role or binding that would grant more than its author has, and a certificate for which the author is
     /// neither approver nor signer.
     pub(crate) fn prevent_escalation(

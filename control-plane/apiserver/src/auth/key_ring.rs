@@ -15,13 +15,13 @@ use sha2::{Digest as _, Sha256};
 use trellis_proto::pki;
 use trellis_store::{Command, Op, SysWhen};
 
+use super::Auth;
 use super::secret_token::SecretClaims;
 use super::token::Claims;
 use crate::clock::now_millis;
 use crate::error::ApiError;
-use crate::keys::Step;
 use crate::names;
-use crate::ops::Ops;
+use crate::rotation::Step;
 use crate::seal::Sealer;
 
 const FORMAT_VERSION: u32 = 1;
@@ -167,17 +167,17 @@ impl KeyRing {
 
 /// The opened ring, with the revision of its record.
 #[derive(Default)]
-pub(crate) struct KeyRingCache(Mutex<Option<(u64, Arc<KeyRing>)>>);
+pub(super) struct KeyRingCache(Mutex<Option<(u64, Arc<KeyRing>)>>);
 
-impl Ops {
+impl Auth {
     /// The ring in the local replica.
     pub(super) fn key_ring(&self) -> Result<Option<Arc<KeyRing>>, ApiError> {
         let Some(record) = self.store().sys_get(names::TOKEN_KEYS) else { return Ok(None) };
-        let mut cached = self.key_ring_cache().0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = self.key_ring.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((_, ring)) = cached.as_ref().filter(|(revision, _)| *revision == record.revision) {
             return Ok(Some(Arc::clone(ring)));
         }
-        let ring = Arc::new(KeyRing::open(self.admission().sealer(), &record.value)?);
+        let ring = Arc::new(KeyRing::open(&self.sealer, &record.value)?);
         *cached = Some((record.revision, Arc::clone(&ring)));
         Ok(Some(ring))
     }
@@ -188,10 +188,10 @@ impl Ops {
             return Ok(ring);
         }
         let record = Record { version: FORMAT_VERSION, keys: vec![Record::generate_key()?], hs256_retired: false };
-        let value = record.seal(self.admission().sealer())?.into();
+        let value = record.seal(&self.sealer)?.into();
         let put = Op::SysPut { key: names::TOKEN_KEYS.to_owned(), when: SysWhen::Absent, value };
         // If another member was faster, the put fails, and that member's ring has been applied here too.
-        let outcome = self.backend().propose(Command::new(now_millis(), vec![put])).await?;
+        let outcome = self.backend.propose(Command::new(now_millis(), vec![put])).await?;
         let ring = self.key_ring()?;
         let failed = || ApiError::Internal(format!("cannot store the token signing keys: {outcome:?}"));
         ring.ok_or_else(failed)
@@ -202,7 +202,7 @@ impl Ops {
     /// # Errors
     /// [`ApiError::Internal`] if the ring is missing or cannot be decrypted.
     pub fn rotate_key_ring(&self, step: Step) -> Result<Op, ApiError> {
-        let sealer = self.admission().sealer();
+        let sealer = &self.sealer;
         let stored = self.store().sys_get(names::TOKEN_KEYS).ok_or(KeyRingError::Key)?;
         let mut record = Record::open(sealer, &stored.value)?;
         match step {

@@ -15,14 +15,14 @@ mod claims;
 mod component_roles;
 pub mod default_roles;
 mod escalation;
-pub(crate) mod key_ring;
+mod key_ring;
 mod methods;
 pub(crate) mod node_restriction;
 pub mod oidc;
 pub(crate) mod pod_volumes;
 mod policy;
 pub mod references;
-pub(crate) mod refusals;
+mod refusals;
 pub mod rules;
 pub mod secret_token;
 mod signers;
@@ -30,14 +30,46 @@ pub mod token;
 mod user;
 
 use std::fmt;
+use std::sync::Arc;
 
 pub use authz::access_to;
 pub use policy::Policy;
 pub use rules::{Rule, Verb};
 pub use trellis_model::rbac::{Access, ResourceAccess};
 use trellis_proto::identity::Identity;
+use trellis_store::{Derived, Store};
 use user::{Grant, MASTERS, NODES};
 pub use user::{User, UserInfo};
+
+use crate::backend::Backend;
+use crate::seal::Sealer;
+
+/// Verifies credentials, issues tokens and decides on access, from this member's replica.
+pub struct Auth {
+    backend: Arc<dyn Backend>,
+    sealer: Sealer,
+    policy: Derived<Policy>,
+    key_ring: key_ring::KeyRingCache,
+    oidc_verifier: oidc::VerifierCache,
+    refusal_log: refusals::RefusalLog,
+}
+
+impl Auth {
+    pub(crate) fn new(backend: Arc<dyn Backend>, sealer: Sealer) -> Self {
+        let policy = Policy::of(backend.store().clone());
+        let (key_ring, oidc_verifier, refusal_log) = Default::default();
+        Self { backend, sealer, policy, key_ring, oidc_verifier, refusal_log }
+    }
+
+    fn store(&self) -> &Store {
+        self.backend.store()
+    }
+
+    /// The Roles and bindings in the local replica.
+    fn policy(&self) -> Arc<Policy> {
+        self.policy.get()
+    }
+}
 
 /// On whose behalf something is done.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]

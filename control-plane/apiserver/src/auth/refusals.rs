@@ -7,9 +7,8 @@ use trellis_model::rbac::{Access, ResourceAccess};
 use trellis_proto::evidence::Refusal;
 
 use super::user::Token;
-use super::{Caller, User, UserInfo};
+use super::{Auth, Caller, User, UserInfo};
 use crate::clock::now_millis;
-use crate::ops::Ops;
 
 /// Nested limits, so that one Pod or Namespace cannot displace all the others.
 const MAX_PER_POD: usize = 16;
@@ -21,7 +20,7 @@ const MAX_AGE_MILLIS: i64 = 60 * 60 * 1000;
 
 /// Newest first.
 #[derive(Debug, Default)]
-pub(crate) struct RefusalLog(Mutex<VecDeque<Refusal>>);
+pub(super) struct RefusalLog(Mutex<VecDeque<Refusal>>);
 
 fn access_of(refusal: &Refusal) -> Access<'_> {
     let Refusal { verb, group, resource, subresource, namespace, name, path, .. } = refusal;
@@ -98,10 +97,10 @@ fn make_room(entries: &mut VecDeque<Refusal>, limit: usize, is_in_group: impl Fn
     }
 }
 
-impl Ops {
+impl Auth {
     /// What this member refused the Pods of a Namespace, or of all, and would still refuse.
     pub fn refusals(&self, namespace: &str) -> Vec<Refusal> {
-        let mut refusals = self.refusal_log().recent(namespace, now());
+        let mut refusals = self.refusal_log.recent(namespace, now());
         let policy = self.policy();
         refusals.retain(|refusal| {
             let account = UserInfo::service_account(&refusal.pod_namespace, &refusal.service_account);

@@ -8,12 +8,11 @@ use sha2::{Digest as _, Sha256};
 use trellis_model::k8s_openapi::api::core::v1::Secret;
 use trellis_model::{AnyObject, Resource};
 
-use super::UserInfo;
 pub use super::claims::StoredCopy;
 use super::token::{API_AUDIENCE, Bound, Claims, ObjectRef, deleted_at, invalid, payload};
+use super::{Auth, UserInfo};
 use crate::encode::{decode, key_of};
 use crate::error::ApiError;
-use crate::ops::Ops;
 
 /// The key of the token in the Secret's data.
 pub const TOKEN_KEY: &str = "token";
@@ -74,7 +73,7 @@ pub fn value_of<'a>(secret: &'a Secret, key: &str) -> &'a [u8] {
     secret.data.as_ref().and_then(|data| data.get(key)).map(|value| value.0.as_slice()).unwrap_or_default()
 }
 
-impl Ops {
+impl Auth {
     /// A token for a Secret whose `current` one is empty, or was issued for it with a key that has been retired since.
     /// `None` for any other, which may be the user's own data.
     ///
@@ -96,7 +95,7 @@ impl Ops {
         }
         let refuse = |why: &str| Err(invalid(&format!("its Secret {:?} {why}", copy.secret)));
         let Some(stored) = find(Resource::Secret, &copy.secret) else { return refuse("has been deleted") };
-        let secret = match decode(&stored, self.admission().sealer())? {
+        let secret = match decode(&stored, &self.sealer)? {
             AnyObject::Secret(secret) if secret.metadata.deletion_timestamp.is_none() => secret,
             _ => return refuse("has been deleted"),
         };

@@ -4,13 +4,12 @@ use trellis_model::k8s_openapi::api::certificates::v1::CertificateSigningRequest
 use trellis_model::rbac::{Access, ResourceAccess};
 use trellis_model::{Resource, Typed as _};
 
-use super::Caller;
 use super::user::Grant;
+use super::{Auth, Caller};
 use crate::certificates::{APPROVED, DENIED, conditions};
 use crate::error::ApiError;
-use crate::ops::Ops;
 
-impl Ops {
+impl Auth {
     /// Refuses a change to the status of a request by a caller without `approve` or `sign` on its signer.
     pub(super) fn check_signer(
         &self,

@@ -14,13 +14,13 @@ use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use trellis_proto::pki;
 use trellis_store::Versioned;
 
+use super::Auth;
 pub use super::claims::{Bound, Claims, ObjectRef};
 use super::user::UserInfo;
 use crate::clock::now_seconds;
 use crate::encode::key_of;
 use crate::error::ApiError;
 use crate::names;
-use crate::ops::Ops;
 
 /// The issuer of all tokens, and the audience of those that the API server accepts.
 pub const API_AUDIENCE: &str = "https://kubernetes.default.svc.cluster.local";
@@ -87,10 +87,10 @@ impl Claims {
         user
     }
 
-    fn check_objects(&self, ops: &Ops, now: i64) -> Result<(), ApiError> {
-        let (store, bound) = (ops.store(), &self.bound);
+    fn check_objects(&self, auth: &Auth, now: i64) -> Result<(), ApiError> {
+        let (store, bound) = (auth.store(), &self.bound);
         if let Some(copy) = &self.stored_copy {
-            ops.check_stored_copy(bound, copy)?;
+            auth.check_stored_copy(bound, copy)?;
         }
         let objects = [
             (Resource::ServiceAccount, Some(&bound.serviceaccount)),
@@ -125,14 +125,14 @@ fn verify_hs256(key: &hmac::Key, token: &str) -> Option<Claims> {
     serde_json::from_slice(&URL_SAFE_NO_PAD.decode(payload).ok()?).ok()
 }
 
-impl Ops {
+impl Auth {
     fn hs256_key(&self) -> Result<hmac::Key, ApiError> {
         // Not Unauthenticated: a client must not discard a good token because this member is still catching up.
         let sealed = self.store().sys_get(names::CA_KEY).ok_or_else(|| ApiError::Unavailable {
             why: "this member cannot verify tokens yet; try again".into(),
             leader: None,
         })?;
-        let key = pki::token_key(&sealed.value, &self.admission().sealer().key_of(&sealed.value))
+        let key = pki::token_key(&sealed.value, &self.sealer.key_of(&sealed.value))
             .map_err(|e| ApiError::Internal(format!("the CA's key: {e}")))?;
         Ok(hmac::Key::new(hmac::HMAC_SHA256, key.as_bytes()))
     }
@@ -185,7 +185,7 @@ impl Ops {
         let mut ring = self.key_ring()?;
         if ring.is_none() {
             // Another member may have created it for this very token.
-            self.backend().read_barrier().await?;
+            self.backend.read_barrier().await?;
             ring = self.key_ring()?;
         }
         Ok(ring.and_then(|ring| ring.verify(token)))
@@ -201,7 +201,7 @@ impl Ops {
             return Ok(());
         }
         // The objects may be newer than this replica.
-        self.backend().read_barrier().await?;
+        self.backend.read_barrier().await?;
         claims.check_objects(self, now)
     }
 }
@@ -215,37 +215,38 @@ mod tests {
     use trellis_store::{Command, Op, SysWhen};
 
     use super::*;
-    use crate::ops::{InMemory, Sealer};
+    use crate::backend::InMemory;
+    use crate::seal::Sealer;
 
-    async fn apply(ops: &Ops, op: Op) {
-        ops.backend().propose(Command::new(0, vec![op])).await.unwrap().done().unwrap();
+    async fn apply(auth: &Auth, op: Op) {
+        auth.backend.propose(Command::new(0, vec![op])).await.unwrap().done().unwrap();
     }
 
-    async fn cluster() -> Ops {
+    async fn cluster() -> Auth {
         let kek = Key::generate();
         let value = CertificateAuthority::create("test").unwrap().seal_key(&kek).into();
-        let ops = Ops::new(Arc::new(InMemory::new()), Sealer::new(kek));
-        apply(&ops, Op::SysPut { key: names::CA_KEY.into(), when: SysWhen::Absent, value }).await;
-        ops
+        let auth = Auth::new(Arc::new(InMemory::new()), Sealer::new(kek));
+        apply(&auth, Op::SysPut { key: names::CA_KEY.into(), when: SysWhen::Absent, value }).await;
+        auth
     }
 
     fn claims() -> Claims {
         Claims::new(Bound { namespace: "default".into(), ..Bound::default() }, 600)
     }
 
-    async fn issue(ops: &Ops) -> String {
-        ops.sign_token(&claims()).await.unwrap()
+    async fn issue(auth: &Auth) -> String {
+        auth.sign_token(&claims()).await.unwrap()
     }
 
     /// As releases before 0.3 did.
-    fn issue_hs256(ops: &Ops) -> String {
+    fn issue_hs256(auth: &Auth) -> String {
         let signed = format!("{HS256_HEADER}.{}", payload(&claims()).unwrap());
-        let signature = URL_SAFE_NO_PAD.encode(hmac::sign(&ops.hs256_key().unwrap(), signed.as_bytes()));
+        let signature = URL_SAFE_NO_PAD.encode(hmac::sign(&auth.hs256_key().unwrap(), signed.as_bytes()));
         format!("{signed}.{signature}")
     }
 
-    async fn is_accepted(ops: &Ops, token: &str) -> bool {
-        ops.verify_signature(token).await.unwrap().is_some()
+    async fn is_accepted(auth: &Auth, token: &str) -> bool {
+        auth.verify_signature(token).await.unwrap().is_some()
     }
 
     fn header(token: &str) -> Value {
@@ -254,13 +255,13 @@ mod tests {
 
     #[tokio::test]
     async fn tokens_use_es256_and_older_tokens_stay_valid() {
-        let ops = cluster().await;
-        let old = issue_hs256(&ops);
+        let auth = cluster().await;
+        let old = issue_hs256(&auth);
         assert_eq!(header(&old), json!({"alg": "HS256", "typ": "JWT"}));
 
-        let new = issue(&ops).await;
-        assert!(is_accepted(&ops, &old).await && is_accepted(&ops, &new).await);
-        let set = ops.token_key_set().await.unwrap();
+        let new = issue(&auth).await;
+        assert!(is_accepted(&auth, &old).await && is_accepted(&auth, &new).await);
+        let set = auth.token_key_set().await.unwrap();
         let key = &set["keys"][0];
         assert_eq!(header(&new), json!({"alg": "ES256", "kid": key["kid"], "typ": "JWT"}));
         let coordinate = |name: &str| URL_SAFE_NO_PAD.decode(key[name].as_str().unwrap()).unwrap();
@@ -269,7 +270,7 @@ mod tests {
         let verifier = UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, &public_key);
         verifier.verify(signed.as_bytes(), &URL_SAFE_NO_PAD.decode(signature).unwrap()).unwrap();
 
-        let stored = ops.store().sys_get(names::TOKEN_KEYS).unwrap().value;
+        let stored = auth.store().sys_get(names::TOKEN_KEYS).unwrap().value;
         assert!(memchr::memmem::find(&stored, b"keys").is_none(), "the record is sealed");
 
         // The header does not choose the algorithm.
@@ -279,23 +280,23 @@ mod tests {
             let signed = format!("{header}.{claims}");
             let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &public_key), signed.as_bytes());
             for signature in [URL_SAFE_NO_PAD.encode(tag), String::new()] {
-                assert!(!is_accepted(&ops, &format!("{signed}.{signature}")).await, "{algorithm}");
+                assert!(!is_accepted(&auth, &format!("{signed}.{signature}")).await, "{algorithm}");
             }
         }
     }
 
     #[tokio::test]
     async fn a_changed_or_foreign_token_is_not_read() {
-        let ops = cluster().await;
+        let auth = cluster().await;
         let other = cluster().await;
-        for (token, foreign) in [(issue_hs256(&ops), issue_hs256(&other)), (issue(&ops).await, issue(&other).await)] {
-            assert!(is_accepted(&ops, &token).await);
-            assert!(!is_accepted(&ops, &foreign).await);
+        for (token, foreign) in [(issue_hs256(&auth), issue_hs256(&other)), (issue(&auth).await, issue(&other).await)] {
+            assert!(is_accepted(&auth, &token).await);
+            assert!(!is_accepted(&auth, &foreign).await);
             for at in 0..token.len() {
                 let letter = if &token[at..=at] == "A" { "B" } else { "A" };
                 let changed = format!("{}{letter}{}", &token[..at], &token[at + 1..]);
-                assert!(!is_accepted(&ops, &changed).await, "{token}, byte {at}");
-                assert!(!is_accepted(&ops, &token[..at]).await, "{token}, cut at {at}");
+                assert!(!is_accepted(&auth, &changed).await, "{token}, byte {at}");
+                assert!(!is_accepted(&auth, &token[..at]).await, "{token}, cut at {at}");
             }
         }
     }

@@ -6,6 +6,7 @@
 //! ```
 //! Daemons that are one step apart understand each other, so the next step begins when all have applied the current one.
 
+pub mod front_proxy;
 pub mod reseal;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,6 +24,7 @@ use crate::error::ApiError;
 use crate::names;
 pub use crate::names::delete_if_present as delete;
 use crate::ops::Ops;
+pub use crate::rotation::Step;
 use crate::seal::Sealer;
 
 const FORMAT_VERSION: u32 = 1;
@@ -52,20 +54,6 @@ impl fmt::Display for Kind {
             Self::TokenKey => "token-key",
         })
     }
-}
-
-/// See the module.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Step {
-    /// Both keys are accepted, and the old one is used.
-    Distribute,
-    /// Both keys are accepted, and the new one is used.
-    Switch,
-    /// Stored data moves to the new encryption key.
-    Reencrypt,
-    /// The old key is refused and deleted.
-    Retire,
 }
 
 /// A rotation in progress.

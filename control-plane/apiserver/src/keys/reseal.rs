@@ -5,10 +5,10 @@ use trellis_model::Resource;
 use trellis_proto::pki::{self, PkiError};
 use trellis_store::{Op, Store, Stored, SysWhen, Versioned, When};
 
-use super::internal;
+use super::{front_proxy, internal};
 use crate::error::ApiError;
+use crate::names;
 use crate::seal::Sealer;
-use crate::{front_proxy, names};
 
 /// The system records that are one envelope each, with its context. The front-proxy CA's has envelopes inside.
 const RECORDS: [(&str, &[u8]); 5] = [

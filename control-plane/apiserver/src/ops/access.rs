@@ -1,29 +1,55 @@
-//! Applying a [`Rule`] to the object at hand. Every refusal is logged here.
+//! Authenticating and authorizing a request, and applying a [`Rule`] to the object at hand.
 
 use std::sync::Arc;
 
+use http::{Extensions, HeaderMap};
 use trellis_model::k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use trellis_model::{AnyObject, Resource, Typed as _, storage};
 use trellis_store::Versioned;
 
 use super::{ApiError, Ops, Target, encode};
 use crate::admission::stored;
-use crate::auth::Caller;
 use crate::auth::node_restriction::{self, Machine};
 use crate::auth::pod_volumes;
 use crate::auth::references::refers_to;
 use crate::auth::rules::{self, Rule, Verb};
-use crate::names;
+use crate::auth::{Access, Caller};
+use crate::{audit, names};
 
 fn bound_to(pod: &Versioned, node: &str) -> bool {
     pod.object.index.field("spec.nodeName") == Some(node)
 }
 
 impl Ops {
+    /// Who sent a request; `None` if it has no credential. A client certificate takes precedence over a token.
+    ///
+    /// # Errors
+    /// [`ApiError::Unauthenticated`] for a bad credential, [`ApiError::Forbidden`] if the caller may not impersonate.
+    pub async fn authenticate(&self, headers: &HeaderMap, extensions: &Extensions) -> Result<Option<Caller>, ApiError> {
+        let Some(caller) = self.auth().identify(headers, extensions).await? else { return Ok(None) };
+        audit::authenticated(&caller);
+        let Some(user) = self.auth().impersonate(&caller, headers).await? else { return Ok(Some(caller)) };
+        audit::impersonating(&user);
+        Ok(Some(user))
+    }
+
+    /// Checks that the caller may make a request. Pass the returned caller to the operations that serve it: they then
+    /// accept the steps that the request consists of, such as the update behind `patch deployments/scale`.
+    ///
+    /// # Errors
+    /// [`ApiError::Forbidden`]; [`ApiError::Unauthenticated`] if the caller's token is no longer valid.
+    pub async fn authorize(&self, caller: &Caller, access: &Access<'_>) -> Result<Caller, ApiError> {
+        audit::start_with(access, None);
+        let decision = self.auth().require(caller, access).await;
+        audit::decision(decision.as_deref().ok());
+        decision?;
+        Ok(caller.granted(access))
+    }
+
     /// The rule for the caller's verb, or the refusal, logged.
     pub(super) fn rule(&self, caller: &Caller, verb: Verb, target: &Target) -> Result<Rule, ApiError> {
         if let Caller::User(user) = caller {
-            return self.user_rule(caller, user, verb, target);
+            return self.auth().user_rule(caller, user, verb, target);
         }
         let rule = rules::resources(caller, verb, target.kind)
             .ok_or_else(|| refuse(caller, verb, target, "the role does not grant it"))?;
@@ -90,7 +116,7 @@ impl Ops {
         old: Option<&AnyObject>,
         new: &AnyObject,
     ) -> Result<(), ApiError> {
-        self.prevent_escalation(caller, old, new)?;
+        self.auth().prevent_escalation(caller, old, new)?;
         let verb = if old.is_some() { Verb::Update } else { Verb::Create };
         if matches!(rule, Rule::Named(own) if new.name() != own) {
             return Err(refuse(caller, verb, target, "a node agent can only access its own Node"));

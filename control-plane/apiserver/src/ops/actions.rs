@@ -6,9 +6,8 @@ use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use trellis_model::{AnyObject, FieldError, conditions, names};
 use trellis_store::{Op, When};
 
-use super::create::place;
-use super::modify::{parse_revision, revision_of};
 use super::review::Reviewer;
+use super::write::{parse_revision, place, revision_of};
 use super::{Answer, ApiError, CONTENDED_ATTEMPTS, Call, Change, Committed, Denial, Effect, Ops, Target, WriteOptions};
 use super::{access, admit, encode, now};
 use crate::admission::{Operation, add_topology_labels};
@@ -32,7 +31,7 @@ impl Ops {
     ///
     /// # Errors
     /// [`ApiError::Conflict`] if the Pod has a node or scheduling gates, or is terminating, and those of
-    /// [`Ops::update`].
+    /// [`Ops::write`].
     pub async fn bind(
         &self,
         caller: &Caller,
@@ -93,7 +92,7 @@ impl Ops {
     /// Replaces a Namespace's `spec.finalizers` with those of `json`. A terminating Namespace goes with the last one.
     ///
     /// # Errors
-    /// Those of [`Ops::update`].
+    /// Those of [`Ops::write`].
     pub async fn finalize_namespace(
         &self,
         caller: &Caller,
@@ -101,7 +100,7 @@ impl Ops {
         json: &[u8],
         options: &WriteOptions,
     ) -> Result<Answer, ApiError> {
-        let (mut wanted, _) = admit::read_text(target, json, self.linter())?;
+        let (mut wanted, _) = admit::typed(target.kind, &mut admit::parse_json(target, json)?)?;
         place(&mut wanted, target)?;
         let AnyObject::Namespace(wanted) = wanted else {
             return Err(ApiError::BadRequest("only Namespaces can be finalized".into()));

@@ -3,10 +3,10 @@
 use serde_json::Value;
 use trellis_model::canonical::canonicalize;
 use trellis_model::{AnyObject, FieldError, ObjectError, Resource, Subresource, warnings};
-use trellis_store::{LimitExceeded, MAX_OBJECT_BYTES, Store};
+use trellis_store::Store;
 
-use super::{ApiError, Target};
-use crate::auth::Caller;
+use super::ApiError;
+use crate::body::fits;
 
 /// The subresource that an Update or Patch names.
 ///
@@ -20,7 +20,7 @@ pub fn subresource(kind: Resource, name: &str) -> Result<Subresource, ApiError> 
 
 /// Finds the warnings about a manifest, some of which depend on the cluster.
 #[derive(Clone, Copy, Debug)]
-pub struct Linter {
+pub(super) struct Linter {
     has_ipv6: bool,
 }
 
@@ -32,51 +32,6 @@ impl Linter {
     pub(super) fn warnings(self, kind: Resource, manifest: &Value) -> Vec<String> {
         warnings::for_cluster(kind, manifest, self.has_ipv6)
     }
-}
-
-/// Reads an object that a client sent as JSON text, see [`read`].
-///
-/// # Errors
-/// Those of [`parse_json`] and [`read`].
-pub(crate) fn read_text(target: &Target, json: &[u8], linter: Linter) -> Result<(AnyObject, Vec<String>), ApiError> {
-    read(target.kind, parse_json(target, json)?, linter)
-}
-
-/// Whether a node writes a status. That is stored as sent: an agent writes again while the stored one differs from its own.
-pub(crate) fn is_status_report(caller: &Caller, part: Subresource) -> bool {
-    part == Subresource::Status && matches!(caller, Caller::Peer(_)) && !caller.is_trusted()
-}
-
-/// Reads an object that a client sent: its types, and warnings for what is unknown or not
-/// acted on.
-///
-/// # Errors
-/// [`ApiError::BadRequest`] when it is no such object, [`ApiError::Invalid`] naming the field
-/// of a wrong type.
-pub fn read(kind: Resource, mut value: Value, linter: Linter) -> Result<(AnyObject, Vec<String>), ApiError> {
-    let warnings = linter.warnings(kind, &value);
-    let (object, unknown) = typed(kind, &mut value)?;
-    Ok((object, with_unknown(unknown, warnings)))
-}
-
-/// Types what a merge patch made of an object. Only what the patch itself says is warned about:
-/// the rest of the object was, when it was written.
-///
-/// # Errors
-/// Those of [`read`].
-pub(crate) fn read_patched(
-    kind: Resource,
-    mut value: Value,
-    patch: &Value,
-    linter: Linter,
-) -> Result<(AnyObject, Vec<String>), ApiError> {
-    let (object, unknown) = typed(kind, &mut value)?;
-    Ok((object, with_unknown(unknown, linter.warnings(kind, patch))))
-}
-
-fn with_unknown(unknown: Vec<String>, warnings: Vec<String>) -> Vec<String> {
-    let unknown = unknown.into_iter().map(|field| format!("unknown field {field:?}"));
-    unknown.chain(warnings).collect()
 }
 
 /// Makes `value` canonical, and returns the typed object and its unknown fields.
@@ -120,13 +75,4 @@ pub(crate) fn parse_json(what: impl std::fmt::Display, json: &[u8]) -> Result<Va
         serde_json::from_slice(json).map_err(|e| ApiError::BadRequest(format!("{what} is not JSON: {e}")))?;
     AnyObject::convert(&mut value);
     Ok(value)
-}
-
-pub(super) fn fits(what: impl std::fmt::Display, json: &[u8]) -> Result<(), ApiError> {
-    if json.len() <= MAX_OBJECT_BYTES {
-        return Ok(());
-    }
-    let what = format!("the size of {what} in bytes");
-    let (limit, actual) = (MAX_OBJECT_BYTES as u64, json.len() as u64);
-    Err(ApiError::TooLarge(LimitExceeded { what, limit, actual }))
 }

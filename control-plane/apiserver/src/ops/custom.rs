@@ -10,8 +10,7 @@ use trellis_model::{AnyObject, Resource};
 use trellis_store::Versioned;
 
 use super::{Answer, ApiError, Effect, Ops, Sealer};
-use crate::conversion::stored_api_version;
-use crate::crd::{Catalog, Definition};
+use crate::admission::stored_api_version;
 
 impl Ops {
     /// The served kinds: the built-in ones, then each version of each custom kind, its preferred version first.
@@ -41,7 +40,7 @@ impl Ops {
         let named = |kind: &Resource| kind.plural() == plural && kind.group() == group && kind.version() == version;
         match Resource::ALL.into_iter().find(named) {
             None if is_custom_group(group) && !plural.contains('.') && !version.is_empty() => {
-                self.custom(version, |catalog| catalog.get(self.store(), &format!("{plural}.{group}"))).await
+                self.context().custom(version, |catalog| catalog.get(self.store(), &format!("{plural}.{group}"))).await
             }
             built_in => Ok(built_in),
         }
@@ -52,31 +51,7 @@ impl Ops {
     /// # Errors
     /// [`ApiError::BadRequest`] if it is not served, and those of [`Ops::resolve`].
     pub async fn resolve_kind(&self, group: &str, kind: &str) -> Result<Resource, ApiError> {
-        let (bare, version) = group.split_once('/').unwrap_or((group, ""));
-        if is_custom_group(bare)
-            && let Some(found) = self.custom(version, |catalog| catalog.of_kind(self.store(), bare, kind)).await?
-        {
-            return Ok(found);
-        }
-        let built_in = Resource::from_group_kind(group, kind).or_else(|_| Resource::from_api_version_kind(group, kind));
-        built_in.map_err(|error| ApiError::BadRequest(error.to_string()))
-    }
-
-    async fn custom(
-        &self,
-        version: &str,
-        find: impl Fn(&Catalog) -> Option<Arc<Definition>>,
-    ) -> Result<Option<Resource>, ApiError> {
-        let find = || find(self.admission().catalog()).filter(|definition| definition.version(version).is_some());
-        let mut found = find();
-        if found.is_none() {
-            // Another member may have just established it.
-            self.backend().read_barrier().await?;
-            found = find();
-        }
-        let Some(definition) = found else { return Ok(None) };
-        definition.compile().await;
-        Ok(definition.version(version))
+        self.context().resolve_kind(group, kind).await
     }
 
     /// The answer to a write that shows a stored object, in the version of `kind`.
@@ -86,7 +61,7 @@ impl Ops {
         object: Arc<Versioned>,
         effect: Effect,
     ) -> Result<Answer, ApiError> {
-        let object = self.convert_one(kind, object).await?;
+        let object = self.context().convert_one(kind, object).await?;
         answer_as(kind, self.answer(&object, effect)?)
     }
 

@@ -26,8 +26,10 @@ use super::{
     Answer, ApiError, CONTENDED_ATTEMPTS, Call, Committed, Effect, Ops, Prepared, Target, WRITE_ATTEMPTS, WriteOptions,
     access, encode, now,
 };
-use crate::admission::{Attributes, FOREGROUND, ORPHAN, Operation, delete_options, has_finalizers, set_propagation};
+use crate::admission::{Attributes, FOREGROUND, ORPHAN, Operation, has_finalizers, set_propagation};
 use crate::auth::{Caller, Rule, Verb};
+use crate::deletion::delete_options;
+pub use crate::deletion::{DeleteArgs, Propagation};
 
 /// A Pod's grace period where it says none (Kubernetes' default).
 pub(crate) const DEFAULT_GRACE_SECONDS: i64 = 30;
@@ -35,35 +37,6 @@ pub(crate) const DEFAULT_GRACE_SECONDS: i64 = 30;
 pub(crate) const MAX_GRACE_SECONDS: i64 = 10 * 365 * 24 * 3600;
 /// Namespaces that are never deleted.
 pub const KEPT_NAMESPACES: [&str; 3] = ["default", "kube-public", "kube-system"];
-
-/// What a Delete asks for besides its target.
-#[derive(Debug, Clone, Default)]
-pub struct DeleteArgs {
-    /// `None`: the object's own.
-    pub grace_seconds: Option<i64>,
-    /// Must match; empty: any.
-    pub uid: String,
-    /// Must match; 0: any.
-    pub revision: u64,
-    /// Dependents stay.
-    pub orphan: bool,
-    /// Dependents go first.
-    pub foreground: bool,
-    /// What applies if neither `orphan` nor `foreground` is set.
-    pub otherwise: Propagation,
-}
-
-/// What becomes of the dependents when a deletion asks neither to orphan them nor to delete them first.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Propagation {
-    /// As the object's `orphan` or `foregroundDeletion` finalizer says; without one they are deleted afterwards.
-    #[default]
-    Unspecified,
-    /// The same, but without such a finalizer they stay. Jobs and ReplicationControllers have this default over REST.
-    OrphanByDefault,
-    /// They are deleted afterwards, and both finalizers are removed.
-    Background,
-}
 
 /// What a Delete did.
 #[derive(Debug, Clone)]
@@ -96,7 +69,7 @@ impl Ops {
     ) -> Result<Deleted, ApiError> {
         let call = Call { caller, target, options };
         let Deleted { answer, removed } = self.remove(call, args, false).await?;
-        let answer = if self.has_conversion_webhook(target.kind) {
+        let answer = if self.context().has_conversion_webhook(target.kind) {
             Box::pin(self.convert_deleted(target.kind, answer)).await
         } else {
             super::custom::answer_as(target.kind, answer)?
@@ -107,7 +80,7 @@ impl Ops {
     /// The deletion has happened, so a webhook that fails now only leaves the answer in the stored version.
     async fn convert_deleted(&self, kind: Resource, mut answer: Answer) -> Answer {
         let Ok(stored) = serde_json::from_slice(&answer.json) else { return answer };
-        let converted = self.convert_value(kind, stored).await.and_then(|value| {
+        let converted = self.context().convert_value(kind, stored).await.and_then(|value| {
             super::custom::answer_as(kind, Answer { json: value.to_string().into(), ..answer.clone() })
         });
         converted.unwrap_or_else(|error| {
@@ -205,7 +178,7 @@ impl Ops {
                     other => other?,
                 };
                 if let Some(reviewer) = &reviewer {
-                    let converted = self.convert_one(target.kind, Arc::clone(&current)).await?;
+                    let converted = self.context().convert_one(target.kind, Arc::clone(&current)).await?;
                     Box::pin(reviewer.deletion(&encode::decode_as(target.kind, &converted, self.sealer())?)).await?;
                 }
                 let budget = if is_eviction { self.charge_budget(&old)? } else { None };
@@ -270,7 +243,7 @@ impl Ops {
         // A shorter grace period counts from the first delete too, as in Kubernetes.
         let from = begun.map_or(now(), |(at, _)| at);
         let at = from.saturating_add(SignedDuration::from_secs(grace)).unwrap_or(from);
-        let prepared = self.inner.admission.prepare_termination(&new, at, grace, None)?;
+        let prepared = self.admission().prepare_termination(&new, at, grace, None)?;
         Ok(Step::Terminate(Box::new(prepared)))
     }
 

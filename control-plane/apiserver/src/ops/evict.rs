@@ -12,7 +12,8 @@ use trellis_store::{Op, When};
 use super::encode::{decode, encode, key_of};
 use super::{ApiError, Ops, now};
 use crate::admission::{stored, stored_in};
-use crate::disruption::{Lookup, assess, is_healthy, selector, stored_custom_replicas};
+use crate::crd::CustomScale;
+use crate::disruption::{Lookup, assess, is_healthy, selector};
 use crate::queries::is_dead;
 
 struct InStore<'a>(&'a Ops, &'a str);
@@ -23,7 +24,7 @@ impl Lookup for InStore<'_> {
     }
 
     fn custom_replicas(&self, owner: &OwnerReference) -> Option<i32> {
-        stored_custom_replicas(self.0, self.1, owner)
+        self.0.custom_replicas(self.1, owner)
     }
 
     fn is_node_lost(&self, node: &str) -> bool {
@@ -39,6 +40,17 @@ pub(super) fn mark_disrupted(object: &mut AnyObject) {
 }
 
 impl Ops {
+    /// [`Lookup::custom_replicas`] on this member's replica.
+    pub fn custom_replicas(&self, namespace: &str, owner: &OwnerReference) -> Option<i32> {
+        let (store, (group, _)) = (self.store(), owner.api_version.split_once('/')?);
+        let definition = self.admission().catalog().of_kind(store, group, &owner.kind)?;
+        let found = store.get(&key_of(definition.version("")?, namespace, &owner.name));
+        let found = found.filter(|found| found.object.index.uid == owner.uid)?;
+        let object = serde_json::from_slice(&found.object.json).ok()?;
+        let definition = stored(store, "", &definition.key.name).ok()??;
+        Some(CustomScale::of(&definition, &object).ok()?.replicas)
+    }
+
     /// The write that must commit with the eviction of `pod`, if a budget covers it.
     pub(super) fn charge_budget(&self, object: &AnyObject) -> Result<Option<Op>, ApiError> {
         let pod =

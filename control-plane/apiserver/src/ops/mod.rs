@@ -5,23 +5,17 @@
 //! ready to be sent. Writes are conditional on what was read, and tried again a bounded number
 //! of times where the client asked for no revision of its own.
 //!
-//! The functions that create, modify and remove an object return boxed futures. An `async fn` would be compiled again in
-//! every crate that awaits it.
+//! [`Ops::write`] creates and changes objects. It and the function that removes one return boxed futures. An
+//! `async fn` would be compiled again in every crate that awaits it.
 
 mod access;
 mod actions;
 pub mod admit;
-mod apply;
-pub mod backend;
 mod contention;
 mod continue_token;
-mod create;
 mod custom;
 pub mod delete;
 mod evict;
-mod managed;
-mod modify;
-pub mod ownership;
 mod projection;
 mod read;
 mod review;
@@ -30,14 +24,13 @@ mod select;
 #[cfg(test)]
 mod tests;
 mod watch;
+mod write;
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
-pub use crate::admission::{Admission, Change, Prepared};
-pub use backend::{Backend, InMemory};
+pub use crate::admission::{Admission, Change, Prepared, WriteOptions, ownership};
 use bytes::Bytes;
 use contention::WriteQueues;
-pub use managed::{FieldOptions, FieldValidation, PatchType, yaml_to_json};
 use projection::Projections;
 pub use read::{ListArgs, Listed};
 pub use select::{SelectArgs, Selection};
@@ -45,14 +38,14 @@ use sha2::{Digest as _, Sha256};
 pub use trellis_model::Subresource as Part;
 use trellis_model::{AnyObject, Resource};
 use trellis_proto::pki;
-use trellis_store::{Command, Derived, Key, Op, OpError, Outcome, Store, Versioned};
+use trellis_store::{Command, Key, Op, OpError, Outcome, Store, Versioned};
 pub use watch::{WatchArgs, WatchBatches, WatchItem, WatchKind, WatchStream};
+pub use write::{Action, FieldOptions, PatchType, WriteRequest};
 
-use crate::admission::{AlternateVersion, Attributes, Notes, Operation};
-use crate::auth::key_ring::KeyRingCache;
-use crate::auth::oidc::VerifierCache;
-use crate::auth::refusals::RefusalLog;
-use crate::auth::{Caller, Policy};
+use crate::admission::{Attributes, Context, Operation};
+use crate::auth::{Auth, Caller};
+pub use crate::backend::{Backend, InMemory};
+pub use crate::body::{FieldValidation, yaml_to_json};
 pub(crate) use crate::clock::now;
 pub use crate::clock::now_millis;
 pub use crate::encode;
@@ -66,21 +59,6 @@ pub const WRITE_ATTEMPTS: usize = 8;
 const CONTENDED_ATTEMPTS: usize = 512;
 /// Longest request id a client may choose; the caller's name is put before it.
 const MAX_CLIENT_REQUEST_ID: usize = 128;
-
-/// How a write is to be done.
-#[derive(Debug, Clone, Default)]
-pub struct WriteOptions {
-    /// Made once per logical write and kept over retries; empty: none.
-    pub request_id: String,
-    /// Do everything but store.
-    pub dry_run: bool,
-    /// The `fieldManager` that webhooks and policies receive.
-    pub field_manager: String,
-    /// Set if the request came in another version than the stored one of a built-in kind.
-    pub alternate_version: Option<&'static AlternateVersion>,
-    /// Collects what webhooks and policies say about the request.
-    pub notes: Notes,
-}
 
 /// What Apply did, and in general whether a write changed something.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -139,15 +117,21 @@ pub struct Ops {
     inner: Arc<Inner>,
 }
 
+/// Does not keep the operations alive.
+#[derive(Debug, Clone)]
+pub struct WeakOps(Weak<Inner>);
+
+impl WeakOps {
+    /// `None` once every [`Ops`] has been dropped.
+    pub fn upgrade(&self) -> Option<Ops> {
+        self.0.upgrade().map(|inner| Ops { inner })
+    }
+}
+
 struct Inner {
-    backend: Arc<dyn Backend>,
-    key_ring: KeyRingCache,
-    oidc_verifier: VerifierCache,
-    admission: Admission,
+    context: Context,
     projections: Projections,
-    policy: Derived<Policy>,
     write_queues: WriteQueues,
-    refusal_log: RefusalLog,
 }
 
 impl std::fmt::Debug for Ops {
@@ -162,15 +146,20 @@ enum Committed {
     Failed { op: usize, why: OpError },
 }
 
-/// One call's constant part, passed along inside this module.
-#[derive(Clone, Copy)]
-struct Call<'a> {
+/// Who writes to which object, and how.
+#[derive(Debug, Clone, Copy)]
+pub struct Call<'a> {
     caller: &'a Caller,
     target: &'a Target,
     options: &'a WriteOptions,
 }
 
 impl<'a> Call<'a> {
+    /// A user's `caller` comes from [`Ops::authorize`].
+    pub fn new(caller: &'a Caller, target: &'a Target, options: &'a WriteOptions) -> Self {
+        Self { caller, target, options }
+    }
+
     fn attributes(&self, operation: Operation, subresource: &'a str) -> Attributes<'a> {
         Attributes { subresource, ..Attributes::new(self.caller, operation, self.target, self.options) }
     }
@@ -216,56 +205,42 @@ impl Ops {
 
     /// Operations that share the custom kinds and the webhook client of `admission`.
     pub fn with_admission(backend: Arc<dyn Backend>, admission: Admission) -> Self {
-        let admission = admission.with_plugins(backend.store().clone());
-        let policy = Policy::of(backend.store().clone());
-        Self {
-            inner: Arc::new(Inner {
-                backend,
-                key_ring: KeyRingCache::default(),
-                oidc_verifier: VerifierCache::default(),
-                admission,
-                projections: Projections::default(),
-                policy,
-                write_queues: WriteQueues::default(),
-                refusal_log: RefusalLog::default(),
-            }),
-        }
+        let context = Context::new(backend, admission);
+        let inner = Inner { context, projections: Projections::default(), write_queues: WriteQueues::default() };
+        Self { inner: Arc::new(inner) }
     }
 
-    /// The Roles and bindings in the local replica.
-    pub(crate) fn policy(&self) -> Arc<Policy> {
-        self.inner.policy.get()
+    /// A handle for something that the operations own.
+    pub fn downgrade(&self) -> WeakOps {
+        WeakOps(Arc::downgrade(&self.inner))
     }
 
-    pub(crate) fn refusal_log(&self) -> &RefusalLog {
-        &self.inner.refusal_log
+    fn context(&self) -> &Context {
+        &self.inner.context
     }
 
-    pub(crate) fn key_ring_cache(&self) -> &KeyRingCache {
-        &self.inner.key_ring
-    }
-
-    pub(crate) fn oidc_verifier_cache(&self) -> &VerifierCache {
-        &self.inner.oidc_verifier
+    /// Tokens, and decisions on access.
+    pub fn auth(&self) -> &Auth {
+        self.context().auth()
     }
 
     /// The local replica.
     pub fn store(&self) -> &Store {
-        self.inner.backend.store()
+        self.context().store()
     }
 
     /// Proposes, and waits for freshness.
     pub fn backend(&self) -> &dyn Backend {
-        &*self.inner.backend
+        self.context().backend()
     }
 
     /// Admits objects, for those who write transactions of their own.
     pub fn admission(&self) -> &Admission {
-        &self.inner.admission
+        self.context().admission()
     }
 
     fn sealer(&self) -> &Sealer {
-        self.inner.admission.sealer()
+        self.admission().sealer()
     }
 
     fn answer(&self, object: &Versioned, effect: Effect) -> Result<Answer, ApiError> {

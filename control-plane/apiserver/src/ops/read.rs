@@ -62,7 +62,7 @@ impl Ops {
         let found = self.store().get(&target.key());
         let found = found.ok_or_else(|| ApiError::not_found(target.kind, &target.name))?;
         self.allows(caller, Verb::Get, target, &rule, &found)?;
-        let found = self.convert_one(target.kind, found).await?;
+        let found = self.context().convert_one(target.kind, found).await?;
         self.shown(target.kind, &found, found.revision, rule == Rule::NetworkProjection)
     }
 
@@ -154,7 +154,7 @@ impl Ops {
                     .list(target.group_kind(), namespace, after.as_ref(), wanted, at)
                     .map_err(revision_error)?,
             };
-            self.convert_all(target.kind, &mut page.items).await?;
+            self.context().convert_all(target.kind, &mut page.items).await?;
             at = Some(page.revision);
             let last = page.items.len().saturating_sub(1);
             for (i, object) in page.items.iter().enumerate() {

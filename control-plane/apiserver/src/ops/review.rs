@@ -10,13 +10,12 @@ use trellis_store::{Key, Versioned};
 
 use super::delete::DeleteArgs;
 use super::{ApiError, Denial, Ops, Part, Prepared, Target, WriteOptions, admit, encode, scale};
-use crate::admission::{Attributes, Hooks, Operation, Payload, Review, random_uid};
+use crate::admission::{Attributes, Context, Hooks, Operation, Payload, Review, random_uid, stored_api_version};
 use crate::auth::Caller;
-use crate::conversion::stored_api_version;
 
 /// A request that policies or webhooks may apply to.
 pub(super) struct Reviewer<'a> {
-    ops: &'a Ops,
+    context: &'a Context,
     hooks: std::sync::Arc<Hooks>,
     attributes: Attributes<'a>,
     /// The last object that passed validation. A retry with the same object calls no webhook again.
@@ -27,7 +26,7 @@ impl<'a> Reviewer<'a> {
     /// `None` if no rule names the request.
     pub fn new(ops: &'a Ops, attributes: Attributes<'a>) -> Option<Box<Self>> {
         let hooks = ops.admission().hooks_for(&attributes)?;
-        Some(Box::new(Self { ops, hooks, attributes, validated: None }))
+        Some(Box::new(Self { context: ops.context(), hooks, attributes, validated: None }))
     }
 
     /// Mutates a drafted object.
@@ -36,14 +35,14 @@ impl<'a> Reviewer<'a> {
             return self.mutate_scale(object, old).await;
         }
         let old = old.map(Payload::borrowed).unwrap_or_default();
-        let mut review = Review::new(self.ops, &self.attributes, Payload::owned(object), old);
+        let mut review = Review::new(self.context, &self.attributes, Payload::owned(object), old);
         self.hooks.mutate(&mut review).await?;
         review.into_object().into_typed().ok_or_else(|| ApiError::Internal("admission lost the object".into()))
     }
 
     async fn mutate_scale(&self, object: AnyObject, old: &AnyObject) -> Result<AnyObject, ApiError> {
         let kind = self.attributes.kind;
-        let mut review = Review::new(self.ops, &self.attributes, self.scale_of(&object), self.scale_of(old));
+        let mut review = Review::new(self.context, &self.attributes, self.scale_of(&object), self.scale_of(old));
         self.hooks.mutate(&mut review).await?;
         let (scale, _) = scale::decode(review.into_object().value())
             .map_err(|why| Denial::internal(format!("a webhook or policy made the Scale invalid: {why}")))?;
@@ -60,7 +59,7 @@ impl<'a> Reviewer<'a> {
         }
         let attributes = Attributes { name: object.name(), ..self.attributes };
         let payload = |object| if self.is_scale() { self.scale_of(object) } else { Payload::borrowed(object) };
-        let review = Review::new(self.ops, &attributes, payload(object), old.map(payload).unwrap_or_default());
+        let review = Review::new(self.context, &attributes, payload(object), old.map(payload).unwrap_or_default());
         self.hooks.validate(&review).await?;
         self.validated = Some(object.clone());
         Ok(())
@@ -68,14 +67,14 @@ impl<'a> Reviewer<'a> {
 
     /// Admits the deletion of `old`, which must be in the version of the request.
     pub async fn deletion(&self, old: &AnyObject) -> Result<(), ApiError> {
-        let mut review = Review::new(self.ops, &self.attributes, Payload::default(), Payload::borrowed(old));
+        let mut review = Review::new(self.context, &self.attributes, Payload::default(), Payload::borrowed(old));
         self.hooks.mutate(&mut review).await?;
         self.hooks.validate(&review).await
     }
 
     /// Admits the body of a subresource that is not stored, such as a Binding. Returns it as it was mutated.
     pub async fn action(&self, body: Value) -> Result<Value, ApiError> {
-        let mut review = Review::new(self.ops, &self.attributes, Payload::json(body), Payload::default());
+        let mut review = Review::new(self.context, &self.attributes, Payload::json(body), Payload::default());
         self.hooks.mutate(&mut review).await?;
         self.hooks.validate(&review).await?;
         Ok(Value::clone(review.into_object().value()))
@@ -177,7 +176,7 @@ impl Ops {
         let attributes =
             Attributes { deletion: Some(&args), ..Attributes::new(caller, Operation::Delete, &target, &options) };
         let Some(reviewer) = Reviewer::new(self, attributes) else { return Ok(()) };
-        let converted = self.convert_one(kind, stored).await?;
+        let converted = self.context().convert_one(kind, stored).await?;
         reviewer.deletion(&encode::decode_as(kind, &converted, self.sealer())?).await
     }
 

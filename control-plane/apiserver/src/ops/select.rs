@@ -95,7 +95,7 @@ impl Ops {
                     self.store().list(target.group_kind(), namespace, after.as_ref(), wanted, at).map_err(expired)?
                 }
             };
-            self.convert_all(target.kind, &mut page.items).await?;
+            self.context().convert_all(target.kind, &mut page.items).await?;
             at = Some(page.revision);
             after = page.items.last().map(|object| object.key.clone());
             let mut matching = page.items.into_iter().filter(|o| selectors.matches(target.kind, o, self.sealer()));

@@ -233,7 +233,7 @@ mod tests {
     use futures::StreamExt as _;
     use serde_json::{Value, json};
     use trellis_apiserver::auth::Caller;
-    use trellis_apiserver::ops::{InMemory, Part, Sealer, WriteOptions};
+    use trellis_apiserver::ops::{Call, InMemory, Part, Sealer, WriteOptions, WriteRequest};
     use trellis_proto::api::{LogsRequest, pods_client::PodsClient};
     use trellis_proto::identity::Identity;
     use trellis_proto::pki::{CertificateAuthority, Key};
@@ -261,13 +261,21 @@ mod tests {
         let create = |kind: Resource, mut object: Value| {
             let (ops, caller, options) = (&ops, &caller, &options);
             (object["apiVersion"], object["kind"]) = ("v1".into(), kind.name().into());
-            async move { ops.create(caller, &Target::new(kind, "", ""), object.to_string().as_bytes(), options).await }
+            async move {
+                ops.write(
+                    Call::new(caller, &Target::new(kind, "", ""), options),
+                    WriteRequest::create(object.to_string().as_bytes()),
+                )
+                .await
+            }
         };
         create(Resource::Namespace, json!({"metadata": {"name": "default"}})).await.unwrap();
         create(Resource::Node, json!({"metadata": {"name": "n1"}})).await.unwrap();
         let told = json!({"status": {"addresses": [{"type": "InternalIP", "address": ip}]}}).to_string();
         let node = Target::new(Resource::Node, "", "n1");
-        ops.patch(&caller, &node, Part::Status, told.as_bytes(), &options).await.unwrap();
+        ops.write(Call::new(&caller, &node, &options), WriteRequest::merge_patch(Part::Status, told.as_bytes()))
+            .await
+            .unwrap();
         let spec = json!({"nodeName": "n1", "containers": [{"name": "a", "image": "i:1"}]});
         create(Resource::Pod, json!({"metadata": {"name": "p"}, "spec": spec})).await.unwrap();
 

@@ -6,8 +6,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Namespace};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use serde_json::{Value, json};
 use trellis_apiserver::auth::Caller;
-use trellis_apiserver::disruption::stored_custom_replicas;
-use trellis_apiserver::ops::{ApiError, Ops, Target, WriteOptions};
+use trellis_apiserver::ops::{ApiError, Call, Ops, Target, WriteOptions, WriteRequest};
 
 use super::*;
 use crate::controllers::autoscaler::samples::LatestSamples;
@@ -35,7 +34,10 @@ fn create_with(sim: &Sim, kind: &str, metadata: Value, mut content: Value) -> Re
     );
     let json = content.to_string();
     let answer = ops
-        .create(&Caller::System("test"), &target, json.as_bytes(), &WriteOptions::default())
+        .write(
+            Call::new(&Caller::System("test"), &target, &WriteOptions::default()),
+            WriteRequest::create(json.as_bytes()),
+        )
         .now_or_never()
         .unwrap()?;
     let uid = serde_json::from_slice::<Value>(&answer.json).unwrap()["metadata"]["uid"].take();
@@ -258,11 +260,11 @@ fn autoscalers_and_budgets_use_the_scale_subresource() {
         sim.run();
         let status = json!(sim.find::<HorizontalPodAutoscaler>("default", "h").unwrap().status).to_string();
         assert!(status.contains(reason), "{status}");
-        assert_eq!(stored_custom_replicas(&ops, "default", &owner), Some(size));
+        assert_eq!(ops.custom_replicas("default", &owner), Some(size));
         let budget = sim.find::<PodDisruptionBudget>("default", "h").unwrap().status.unwrap();
         assert_eq!((budget.expected_pods.unwrap(), budget.desired_healthy.unwrap()), (size, size - 1));
     }
     assert_eq!(sim.get(&key("Herd", "default", "h")).unwrap().0.meta().generation, Some(2));
     owner.uid = "of a predecessor".into();
-    assert_eq!(stored_custom_replicas(&ops, "default", &owner), None);
+    assert_eq!(ops.custom_replicas("default", &owner), None);
 }

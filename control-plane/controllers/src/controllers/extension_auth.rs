@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::ConfigMap;
 use k8s_openapi::api::rbac::v1::{PolicyRule, Role};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use trellis_apiserver::front_proxy;
+use trellis_apiserver::keys::front_proxy;
 use trellis_apiserver::ops::encode::key_of;
 use trellis_model::{Resource, Typed as _};
 use trellis_store::Store;

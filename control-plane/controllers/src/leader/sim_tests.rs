@@ -13,7 +13,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use proptest::prelude::*;
 use trellis_apiserver::auth::Caller;
 use trellis_apiserver::ops::encode::{IN_CLEAR, key_of};
-use trellis_apiserver::ops::{ApiError, Backend as _, Ops, Part, Sealer, Target, WriteOptions};
+use trellis_apiserver::ops::{ApiError, Backend as _, Call, Ops, Part, Sealer, Target, WriteOptions, WriteRequest};
 use trellis_model::{AnyObject, Resource};
 use trellis_proto::identity::Identity;
 use trellis_store::{Command, Op, SysWhen, When};
@@ -804,7 +804,9 @@ fn a_gated_pod_says_so_and_is_bound_once_its_last_gate_is_gone() {
     let patch = |gates: serde_json::Value| {
         let patch = serde_json::json!({"spec": {"schedulingGates": gates}}).to_string();
         let options = WriteOptions::default();
-        let patched = ops.patch(&admin, &target, Part::Main, patch.as_bytes(), &options).now_or_never();
+        let patched = ops
+            .write(Call::new(&admin, &target, &options), WriteRequest::merge_patch(Part::Main, patch.as_bytes()))
+            .now_or_never();
         patched.expect("memory answers at once").map(|_| ())
     };
     let seen = |sim: &Sim| {

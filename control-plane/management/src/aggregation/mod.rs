@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 use trellis_apiserver::auth::UserInfo;
 use trellis_apiserver::cluster_config::ClusterConfig;
-use trellis_apiserver::front_proxy;
+use trellis_apiserver::keys::front_proxy;
 use trellis_apiserver::ops::{ApiError, Ops};
 use trellis_base::reader::next_change;
 use trellis_model::Resource;

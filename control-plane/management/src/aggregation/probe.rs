@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use trellis_apiserver::auth::{Caller, UserInfo};
-use trellis_apiserver::ops::{ApiError, Ops, Part, Target, WriteOptions};
+use trellis_apiserver::ops::{ApiError, Call, Ops, Part, Target, WriteOptions, WriteRequest};
 use trellis_apiserver::outbound::CallError;
 use trellis_base::leader::fenced;
 use trellis_model::Resource;
@@ -147,6 +147,10 @@ async fn report(ops: &Ops, api: &Registration, failure: Option<&Unavailable>) ->
     let patch =
         json!({"metadata": {"resourceVersion": api.revision.to_string()}, "status": {"conditions": conditions}});
     let (caller, target) = (Caller::System("aggregator"), Target::new(Resource::APIService, "", &*api.name));
-    ops.patch(&caller, &target, Part::Status, patch.to_string().as_bytes(), &WriteOptions::default()).await?;
+    ops.write(
+        Call::new(&caller, &target, &WriteOptions::default()),
+        WriteRequest::merge_patch(Part::Status, patch.to_string().as_bytes()),
+    )
+    .await?;
     Ok(())
 }

@@ -84,7 +84,7 @@ pub async fn list_dual_stack(
 
 async fn may_list(ops: &Ops, caller: &Caller, resource: &str, namespace: &str) -> bool {
     let access = Access::Resource(ResourceAccess { verb: "list", resource, namespace, ..Default::default() });
-    ops.decide(caller, &access).await.is_some()
+    ops.auth().decide(caller, &access).await.is_some()
 }
 
 async fn with_report(agents: Agents, mut node: NodeReport, request: FlowReportRequest) -> NodeReport {

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use trellis_apiserver::admission::stored_in;
 use trellis_apiserver::auth::Caller;
 use trellis_apiserver::certificates::{APPROVED, CLIENT_SIGNER, DENIED, FAILED, condition, conditions, issued};
-use trellis_apiserver::ops::{ApiError, Ops, Part, Target, WriteOptions};
+use trellis_apiserver::ops::{ApiError, Call, Ops, Part, Target, WriteOptions, WriteRequest};
 use trellis_base::leader::while_leading;
 use trellis_base::reader::next_change;
 use trellis_model::Resource;
@@ -155,6 +155,9 @@ impl Signer {
         };
         let patch = json!({"metadata": {"resourceVersion": revision.to_string()}, "status": status}).to_string();
         let (target, options) = (Target::new(KIND, "", name), WriteOptions::default());
-        self.ops.patch(&CALLER, &target, Part::Status, patch.as_bytes(), &options).await.map(drop)
+        self.ops
+            .write(Call::new(&CALLER, &target, &options), WriteRequest::merge_patch(Part::Status, patch.as_bytes()))
+            .await
+            .map(drop)
     }
 }

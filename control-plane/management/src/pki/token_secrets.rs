@@ -19,7 +19,7 @@ use trellis_apiserver::auth::token::ObjectRef;
 use trellis_apiserver::keys::KeyState;
 use trellis_apiserver::ops::delete::DeleteArgs;
 use trellis_apiserver::ops::encode::{key_of, kind_of};
-use trellis_apiserver::ops::{ApiError, Change, Ops, Part, Target, WriteOptions, now_millis};
+use trellis_apiserver::ops::{ApiError, Call, Change, Ops, Part, Target, WriteOptions, WriteRequest, now_millis};
 use trellis_base::leader::while_leading;
 use trellis_base::reader;
 use trellis_base::token_secret::{ACCOUNT_NAME, ACCOUNT_UID, TYPE, annotation};
@@ -132,7 +132,7 @@ impl TokenSecrets {
         }
         let account = ObjectRef { name: account.key.name.clone(), uid: account.object.index.uid.clone() };
         let claims = SecretClaims::new(&stored.key.namespace, &stored.key.name, &account);
-        let token = self.ops.renew_secret_token(&claims, value_of(&secret, TOKEN_KEY)).await?;
+        let token = self.ops.auth().renew_secret_token(&claims, value_of(&secret, TOKEN_KEY)).await?;
         let ca = KeyState::read(self.ops.store())?.ca_bundle(self.credentials.ca_pem());
 
         let mut data = BTreeMap::new();
@@ -223,7 +223,10 @@ impl TokenSecrets {
         patch["metadata"]["resourceVersion"] = stored.revision.to_string().into();
         let target = Target::new(kind_of(&stored.key)?, &*stored.key.namespace, &*stored.key.name);
         self.ops
-            .patch(&CALLER, &target, Part::Main, patch.to_string().as_bytes(), &WriteOptions::default())
+            .write(
+                Call::new(&CALLER, &target, &WriteOptions::default()),
+                WriteRequest::merge_patch(Part::Main, patch.to_string().as_bytes()),
+            )
             .await
             .map(drop)
     }

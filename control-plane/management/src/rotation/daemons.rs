@@ -75,7 +75,7 @@ impl ClusterOps {
             let all = std::iter::once(primary).chain(others);
             reply.gossip_keys = all.map(|key| Bytes::copy_from_slice(key.as_bytes())).collect();
         } else {
-            reply.token_header = self.ops.token_header()?.unwrap_or_default();
+            reply.token_header = self.ops.auth().token_header()?.unwrap_or_default();
         }
         Ok(reply)
     }

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use trellis_apiserver::cluster_config::Registration;
-use trellis_apiserver::keys::{KeyState, Kind, Rotation, Step, reseal};
+use trellis_apiserver::keys::{KeyState, Kind, Rotation, Step, front_proxy, reseal};
+use trellis_apiserver::names;
 use trellis_apiserver::ops::encode::key_of;
 use trellis_apiserver::ops::{Ops, now_millis};
-use trellis_apiserver::{front_proxy, names};
 use trellis_base::reader;
 use trellis_model::Resource;
 use trellis_model::service_account::ROOT_CA_CONFIG_MAP;

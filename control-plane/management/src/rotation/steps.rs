@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use futures::{StreamExt as _, TryStreamExt as _};
 use trellis_apiserver::cluster_config::{ClusterConfig, Registration};
-use trellis_apiserver::keys::{self, Ca, Cas, KeyState, Kind, Rotation, Step, delete, put, reseal};
+use trellis_apiserver::keys::{self, Ca, Cas, KeyState, Kind, Rotation, Step, delete, front_proxy, put, reseal};
+use trellis_apiserver::names;
 use trellis_apiserver::ops::{ApiError, now_millis};
-use trellis_apiserver::{front_proxy, names};
 use trellis_proto::pki::{self, CertificateAuthority, Key};
 use trellis_store::keys::{COMPACT_SEALED_HISTORY, SEALING_KEY_IDS};
 use trellis_store::{MAX_TRANSACTION_OPS, Op};
@@ -65,7 +65,7 @@ impl ClusterOps {
             None => {
                 self.check_participants(kind, &skipped).await?;
                 // Created later, they could be sealed with a key that is being retired.
-                self.ops.token_key_set().await?;
+                self.ops.auth().token_key_set().await?;
                 front_proxy::ensure(&self.ops).await?;
                 self.begin(state, Rotation { kind, step: Step::Distribute, since_millis: 0, skipped }).await?
             }
@@ -196,7 +196,7 @@ impl ClusterOps {
             Kind::Ca => self.ca_step(&mut state, step).await?,
             Kind::GossipKey => self.gossip_step(step)?,
             Kind::EncryptionKey => self.encryption_step(&mut state, step)?,
-            Kind::TokenKey => vec![self.ops.rotate_key_ring(step)?],
+            Kind::TokenKey => vec![self.ops.auth().rotate_key_ring(step)?],
         };
         // HS256 tokens are verified with a key that derives from the CA's.
         if step == Step::Retire && matches!(kind, Kind::Ca | Kind::TokenKey) {

@@ -10,7 +10,7 @@ use serde_json::json;
 use tokio::sync::{mpsc, oneshot};
 use trellis_apiserver::audit::Auditor;
 use trellis_apiserver::auth::Caller;
-use trellis_apiserver::ops::{ApiError, Target, WriteOptions, now_millis};
+use trellis_apiserver::ops::{ApiError, Call, Target, WriteOptions, WriteRequest, now_millis};
 use trellis_apiserver::settings;
 use trellis_backup::destination::{Destination, is_lack_of_space, upload_file};
 use trellis_backup::directory::Directory;
@@ -204,7 +204,9 @@ impl Scheduler {
         });
         let (caller, target) = (Caller::System(COMPONENT), Target::new(Resource::Event, NAMESPACE, ""));
         let (json, options) = (event.to_string(), WriteOptions::default());
-        if let Err(error) = self.source.ops.create(&caller, &target, json.as_bytes(), &options).await {
+        if let Err(error) =
+            self.source.ops.write(Call::new(&caller, &target, &options), WriteRequest::create(json.as_bytes())).await
+        {
             tracing::warn!(%error, reason, "cannot record the Event of a backup");
         }
     }

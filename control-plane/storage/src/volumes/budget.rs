@@ -6,7 +6,7 @@
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
-use trellis_apiserver::disruption::{Lookup, assess, is_healthy, selector, stored_custom_replicas};
+use trellis_apiserver::disruption::{Lookup, assess, is_healthy, selector};
 use trellis_apiserver::ops::{ApiError, encode};
 use trellis_apiserver::queries::is_dead;
 use trellis_base::reader::list;
@@ -30,7 +30,7 @@ impl Lookup for InNamespace<'_> {
     }
 
     fn custom_replicas(&self, owner: &OwnerReference) -> Option<i32> {
-        stored_custom_replicas(self.volumes.ops(), self.namespace, owner)
+        self.volumes.ops().custom_replicas(self.namespace, owner)
     }
 
     fn is_node_lost(&self, node: &str) -> bool {

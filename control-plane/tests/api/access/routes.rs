@@ -39,8 +39,8 @@ impl Client {
         admin.post(&format!("{CORE}/pods"), &doomed).await.expect(201);
         let (of_pod, valid) =
             (token(admin, "root", bound_to_pod("doomed")).await, token(admin, "root", json!({})).await);
-        let claims = ops.verify_token(&valid, &[API_AUDIENCE]).await.unwrap();
-        let expired = ops.sign_token(&Claims { exp: claims.iat - 1, ..claims }).await.unwrap();
+        let claims = ops.auth().verify_token(&valid, &[API_AUDIENCE]).await.unwrap();
+        let expired = ops.auth().sign_token(&Claims { exp: claims.iat - 1, ..claims }).await.unwrap();
         let unprivileged = Some(token(admin, "default", json!({})).await);
 
         let sender = Rest::anonymous(bed).http2().await;

@@ -87,8 +87,8 @@ async fn nothing_that_the_old_encryption_key_opens_stays_on_a_member() {
     }
     join_token(&admin, false).await;
     backup(&admin).await.unwrap();
-    trellis_apiserver::front_proxy::issue_client(&third.ops).unwrap();
-    third.ops.token_key_set().await.unwrap();
+    trellis_apiserver::keys::front_proxy::issue_client(&third.ops).unwrap();
+    third.ops.auth().token_key_set().await.unwrap();
     for member in [second, third] {
         member.shutdown().await;
     }

@@ -32,7 +32,7 @@ impl EvidenceService {
     }
 
     async fn may(&self, caller: &Caller, verb: &str, target: &Target, subresource: &str) -> bool {
-        self.agents.ops().decide(caller, &access_to(verb, target, subresource)).await.is_some()
+        self.agents.ops().auth().decide(caller, &access_to(verb, target, subresource)).await.is_some()
     }
 }
 

@@ -83,14 +83,14 @@ pub(super) async fn authorized(
         Caller::User(_) => Box::pin(ops.authorize(caller, &access)).await.map_err(status),
         other => {
             if audit::is_logged() {
-                audit::decision(Box::pin(ops.decide(other, &access)).await.as_deref());
+                audit::decision(Box::pin(ops.auth().decide(other, &access)).await.as_deref());
             }
             Ok(other.clone())
         }
     }
 }
 
-/// Like [`authorized`], for a write whose key may leave the Namespace and name to the object in `json`.
+/// Like [`authorized`], and reports the body of the write to the audit log.
 pub(super) async fn authorized_write(
     ops: &Ops,
     caller: &Caller,
@@ -101,7 +101,7 @@ pub(super) async fn authorized_write(
     if !matches!(caller, Caller::User(_)) && audit::current().is_none() {
         return Ok(caller.clone());
     }
-    authorized(ops, caller, verb, &completed(target, json), subresource).await.inspect(|_| audit::request_body(json))
+    authorized(ops, caller, verb, target, subresource).await.inspect(|_| audit::request_body(json))
 }
 
 /// Takes what the key leaves out from the object.

@@ -3,7 +3,9 @@
 use tonic::{Request, Response, Status};
 use trellis_apiserver::auth::Caller;
 use trellis_apiserver::ops::admit::subresource;
-use trellis_apiserver::ops::{ApiError, FieldOptions, FieldValidation, Ops, Part, PatchType, WriteOptions};
+use trellis_apiserver::ops::{
+    Action, ApiError, Call, FieldOptions, FieldValidation, Ops, Part, PatchType, WriteOptions, WriteRequest,
+};
 use trellis_model::Resource;
 use trellis_model::patch::Manager;
 use trellis_proto::api::managed_writes_server::ManagedWrites;
@@ -52,19 +54,20 @@ impl ManagedWritesService {
         };
         // The scope is that of the Resources service, so that a retry there is recognized.
         ops.scope_request_id(caller, [verb, part.name()], target, &mut options);
-        let options = &options;
-        let patch = |patch_type| ops.patch_managed(caller, target, part, patch_type, json, options, fields);
-        let written = match operation {
-            WriteOperation::Unspecified => Err(ApiError::BadRequest("the operation is missing or unknown".into())),
-            WriteOperation::Create => ops.create_managed(caller, target, json, options, fields).await,
-            WriteOperation::Replace => ops.replace_managed(caller, target, part, json, options, fields).await,
-            WriteOperation::ClientSideApply => ops.apply_managed(caller, target, json, options, fields).await,
-            WriteOperation::ServerSideApply => ops.apply_and_migrate(caller, target, part, json, options, fields).await,
-            WriteOperation::JsonPatch => patch(PatchType::Json).await,
-            WriteOperation::MergePatch => patch(PatchType::Merge).await,
-            WriteOperation::StrategicMergePatch => patch(PatchType::Strategic).await,
+        let action = match operation {
+            WriteOperation::Unspecified => {
+                return Err(status(ApiError::BadRequest("the operation is missing or unknown".into())));
+            }
+            WriteOperation::Create => Action::Create,
+            WriteOperation::Replace => Action::Replace(part),
+            WriteOperation::ClientSideApply => Action::ClientSideApply,
+            WriteOperation::ServerSideApply => Action::ApplyAndMigrate(part),
+            WriteOperation::JsonPatch => Action::Patch(PatchType::Json, part),
+            WriteOperation::MergePatch => Action::Patch(PatchType::Merge, part),
+            WriteOperation::StrategicMergePatch => Action::Patch(PatchType::Strategic, part),
         };
-        written.map(reply_with_outcome).map_err(status)
+        let write = WriteRequest { action, body: json, fields: Some(fields) };
+        ops.write(Call::new(caller, target, &options), write).await.map(reply_with_outcome).map_err(status)
     }
 }
 

@@ -36,7 +36,7 @@ impl Metrics for MetricsService {
         let mut request = request.into_inner();
         let wanted = if request.omit_pods { listing("nodes", "") } else { listing("pods", &request.namespace) };
         self.agents.ops().authorize(&caller, &wanted).await.map_err(status)?;
-        let sees_nodes = self.agents.ops().decide(&caller, &listing("nodes", "")).await.is_some();
+        let sees_nodes = self.agents.ops().auth().decide(&caller, &listing("nodes", "")).await.is_some();
         if request.nodes.len() > MAX_NAMED_NODES {
             return Err(Status::invalid_argument(format!("a request can name at most {MAX_NAMED_NODES} nodes")));
         }

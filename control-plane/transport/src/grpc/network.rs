@@ -3,8 +3,8 @@
 use serde_json::json;
 use tonic::{Request, Response, Status};
 use trellis_apiserver::auth::Caller;
-use trellis_apiserver::ops::{ApiError, Part, Target, WriteOptions};
-use trellis_apiserver::virtual_ips::{HolderReport, record_holder};
+use trellis_apiserver::ops::{ApiError, Call, Part, Target, WriteOptions, WriteRequest};
+use trellis_apiserver::virtual_ip_holder::{HolderReport, record_holder};
 use trellis_management::flows;
 use trellis_model::Resource;
 use trellis_model::tunnel::{MAX_NODE_ANNOTATION_BYTES, NODE_ANNOTATION, NodeTunnel};
@@ -52,7 +52,11 @@ impl Tunnels for NetworkService {
         let patch = json!({"metadata": {"annotations": {NODE_ANNOTATION: json}}}).to_string();
         let (system, target) = (Caller::System("tunnels"), Target::new(Resource::Node, "", node));
         let options = WriteOptions::default();
-        self.agents.ops().patch(&system, &target, Part::Main, patch.as_bytes(), &options).await.map_err(status)?;
+        self.agents
+            .ops()
+            .write(Call::new(&system, &target, &options), WriteRequest::merge_patch(Part::Main, patch.as_bytes()))
+            .await
+            .map_err(status)?;
         Ok(Response::new(api::PublishTunnelReply {}))
     }
 }

@@ -3,7 +3,7 @@
 use serde_json::json;
 use tonic::{Request, Response, Status};
 use trellis_apiserver::auth::Caller;
-use trellis_apiserver::ops::{Part, Target, WriteOptions};
+use trellis_apiserver::ops::{Call, Part, Target, WriteOptions, WriteRequest};
 use trellis_model::Resource;
 use trellis_model::forwarding::{Forwarding, NODE_ANNOTATION};
 use trellis_model::names::event_name;
@@ -47,7 +47,11 @@ impl PathReports for NetworkService {
         }
         let patch = json!({"metadata": {"annotations": {NODE_ANNOTATION: state}}}).to_string();
         let (target, options) = (Target::new(Resource::Node, "", node), WriteOptions::default());
-        self.agents.ops().patch(&SYSTEM, &target, Part::Main, patch.as_bytes(), &options).await.map_err(status)?;
+        self.agents
+            .ops()
+            .write(Call::new(&SYSTEM, &target, &options), WriteRequest::merge_patch(Part::Main, patch.as_bytes()))
+            .await
+            .map_err(status)?;
         Ok(Response::new(api::PathReportReply {}))
     }
 
@@ -73,7 +77,9 @@ impl PathReports for NetworkService {
             "count": 1, "firstTimestamp": now, "lastTimestamp": now, "source": {"component": "netd", "host": node},
         });
         let (target, options) = (Target::new(Resource::Event, "default", ""), WriteOptions::default());
-        ops.create(&SYSTEM, &target, event.to_string().as_bytes(), &options).await.map_err(status)?;
+        ops.write(Call::new(&SYSTEM, &target, &options), WriteRequest::create(event.to_string().as_bytes()))
+            .await
+            .map_err(status)?;
         Ok(Response::new(api::PathReportReply {}))
     }
 }

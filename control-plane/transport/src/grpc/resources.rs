@@ -7,6 +7,7 @@ use prost::Message as _;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
+use trellis_apiserver::auth::Caller;
 use trellis_apiserver::ops::ownership::without_managed_fields;
 use trellis_apiserver::ops::{Answer, ApiError, ListArgs, Ops, Target, WatchArgs, WatchItem, WatchKind, WatchStream};
 use trellis_management::membership::RegistrationCheck;
@@ -22,7 +23,7 @@ use super::audited;
 use super::login::authorized;
 use super::response_buffer::answer;
 use super::status::status;
-use super::writes::{self, Writes};
+use super::writes::{self, ObjectWrite, Writes};
 use crate::limits::{Limits, Permit};
 
 /// The service.
@@ -39,6 +40,15 @@ impl ResourcesService {
     /// On these operations, counting calls in `limits`; streams of writes tell who leads and end with `stop`.
     pub fn new(ops: Ops, limits: Limits, leadership: watch::Receiver<Leadership>, stop: CancellationToken) -> Self {
         Self { writes: Writes::new(ops.clone()), ops, limits, leadership, stop }
+    }
+
+    async fn write_one(
+        &self,
+        call: (Caller, Permit),
+        write: ObjectWrite,
+    ) -> Result<Response<api::ObjectReply>, Status> {
+        let reply = self.writes.write(&call.0, write).await?;
+        answer(&self.limits, call, reply)
     }
 
     async fn open_watch(
@@ -165,15 +175,11 @@ fn batches(watch: WatchStream, client: WatchClient) -> impl Stream<Item = Result
 #[trellis_grpc_service::implement]
 impl Resources for ResourcesService {
     async fn create(&self, request: Request<api::CreateRequest>) -> Result<Response<api::ObjectReply>, Status> {
-        let call = self.limits.call(&request)?;
-        let reply = self.writes.create(&call.0, request.into_inner()).await?;
-        answer(&self.limits, call, reply)
+        self.write_one(self.limits.call(&request)?, request.into_inner().into()).await
     }
 
     async fn apply(&self, request: Request<api::ApplyRequest>) -> Result<Response<api::ObjectReply>, Status> {
-        let call = self.limits.call(&request)?;
-        let reply = self.writes.apply(&call.0, request.into_inner()).await?;
-        answer(&self.limits, call, reply)
+        self.write_one(self.limits.call(&request)?, request.into_inner().into()).await
     }
 
     async fn get(&self, request: Request<api::GetRequest>) -> Result<Response<api::ObjectReply>, Status> {
@@ -210,15 +216,11 @@ impl Resources for ResourcesService {
     }
 
     async fn update(&self, request: Request<api::UpdateRequest>) -> Result<Response<api::ObjectReply>, Status> {
-        let call = self.limits.call(&request)?;
-        let reply = self.writes.update(&call.0, request.into_inner()).await?;
-        answer(&self.limits, call, reply)
+        self.write_one(self.limits.call(&request)?, request.into_inner().into()).await
     }
 
     async fn patch(&self, request: Request<api::PatchRequest>) -> Result<Response<api::ObjectReply>, Status> {
-        let call = self.limits.call(&request)?;
-        let reply = self.writes.patch(&call.0, request.into_inner()).await?;
-        answer(&self.limits, call, reply)
+        self.write_one(self.limits.call(&request)?, request.into_inner().into()).await
     }
 
     async fn delete(&self, request: Request<api::DeleteRequest>) -> Result<Response<api::DeleteReply>, Status> {

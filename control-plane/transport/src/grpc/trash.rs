@@ -34,7 +34,7 @@ impl VolumesService {
         audit::start_with(&access_to(verb, claim, AUDITED_SUBRESOURCE), Some(claim.kind.version()));
         authorized(ops, caller, verb, claim, "").await?;
         let all_volumes = Target::new(Resource::PersistentVolume, "", "");
-        match ops.decide(caller, &access_to(verb, &all_volumes, "")).await {
+        match ops.auth().decide(caller, &access_to(verb, &all_volumes, "")).await {
             Some(_) => Ok(TrashAccess::Administrator),
             None => Ok(TrashAccess::CurrentNamespace),
         }

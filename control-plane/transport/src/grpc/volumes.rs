@@ -53,7 +53,8 @@ impl VolumesService {
     ) -> Result<(), Status> {
         let ops = self.volumes.ops();
         let mut target = Target::new(Resource::PersistentVolume, "", volume);
-        if subresource != LOCATION && ops.decide(caller, &access_to(verb, &target, subresource)).await.is_none() {
+        if subresource != LOCATION && ops.auth().decide(caller, &access_to(verb, &target, subresource)).await.is_none()
+        {
             ops.backend().read_barrier().await.map_err(status)?;
             target = self.bound_claim(volume).unwrap_or(target);
         }

@@ -5,6 +5,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
 
+use bytes::Bytes;
 use futures::{Stream, StreamExt as _, stream};
 use prost::Message;
 use tokio::sync::watch;
@@ -15,7 +16,7 @@ use trellis_apiserver::audit;
 use trellis_apiserver::auth::{Caller, access_to};
 use trellis_apiserver::ops::admit::subresource;
 use trellis_apiserver::ops::delete::DeleteArgs;
-use trellis_apiserver::ops::{Answer, ApiError, Effect, Ops, WriteOptions};
+use trellis_apiserver::ops::{Action, Answer, ApiError, Call, Effect, Ops, PatchType, WriteOptions, WriteRequest};
 use trellis_model::Resource;
 use trellis_proto::api::{self, write_reply::Result as Outcome, write_request::Write};
 use trellis_proto::server::PeerInfo;
@@ -39,6 +40,52 @@ pub(super) struct Writes {
     ops: Ops,
 }
 
+#[derive(Clone, Copy, PartialEq)]
+enum Method {
+    Create,
+    Apply,
+    Update,
+    Patch,
+}
+
+/// What the requests of Create, Apply, Update and Patch have in common.
+pub(super) struct ObjectWrite {
+    method: Method,
+    key: Option<api::ObjectKey>,
+    subresource: String,
+    body: Bytes,
+    request_id: String,
+    dry_run: bool,
+}
+
+impl From<api::CreateRequest> for ObjectWrite {
+    fn from(request: api::CreateRequest) -> Self {
+        let api::CreateRequest { key, json, request_id, dry_run } = request;
+        Self { method: Method::Create, key, subresource: String::new(), body: json, request_id, dry_run }
+    }
+}
+
+impl From<api::ApplyRequest> for ObjectWrite {
+    fn from(request: api::ApplyRequest) -> Self {
+        let api::ApplyRequest { key, json, request_id, dry_run } = request;
+        Self { method: Method::Apply, key, subresource: String::new(), body: json, request_id, dry_run }
+    }
+}
+
+impl From<api::UpdateRequest> for ObjectWrite {
+    fn from(request: api::UpdateRequest) -> Self {
+        let api::UpdateRequest { key, subresource, json, request_id, dry_run } = request;
+        Self { method: Method::Update, key, subresource, body: json, request_id, dry_run }
+    }
+}
+
+impl From<api::PatchRequest> for ObjectWrite {
+    fn from(request: api::PatchRequest) -> Self {
+        let api::PatchRequest { key, subresource, merge_patch, request_id, dry_run } = request;
+        Self { method: Method::Patch, key, subresource, body: merge_patch, request_id, dry_run }
+    }
+}
+
 pub(super) fn options(request_id: String, dry_run: bool) -> WriteOptions {
     audited::dry_run(dry_run);
     WriteOptions { request_id, dry_run, ..WriteOptions::default() }
@@ -58,35 +105,24 @@ impl Writes {
         Self { ops }
     }
 
-    pub(super) async fn create(&self, caller: &Caller, r: api::CreateRequest) -> Result<api::ObjectReply, Status> {
-        let (target, mut options) = (target(&self.ops, r.key).await?, options(r.request_id, r.dry_run));
-        let caller = &authorized_write(&self.ops, caller, "create", (&target, ""), &r.json).await?;
-        self.ops.scope_request_id(caller, ["create", ""], &completed(&target, &r.json), &mut options);
-        self.ops.create(caller, &target, &r.json, &options).await.map(reply).map_err(status)
-    }
-
-    pub(super) async fn apply(&self, caller: &Caller, r: api::ApplyRequest) -> Result<api::ObjectReply, Status> {
-        let (target, mut options) = (target(&self.ops, r.key).await?, options(r.request_id, r.dry_run));
-        let caller = &authorized_write(&self.ops, caller, "patch", (&target, ""), &r.json).await?;
-        self.ops.scope_request_id(caller, ["apply", ""], &completed(&target, &r.json), &mut options);
-        self.ops.apply(caller, &target, &r.json, &options).await.map(reply_with_outcome).map_err(status)
-    }
-
-    pub(super) async fn update(&self, caller: &Caller, r: api::UpdateRequest) -> Result<api::ObjectReply, Status> {
-        let (target, mut options) = (target(&self.ops, r.key).await?, options(r.request_id, r.dry_run));
-        let part = subresource(target.kind, &r.subresource).map_err(status)?;
-        let caller = &authorized_write(&self.ops, caller, "update", (&target, part.name()), &r.json).await?;
-        self.ops.scope_request_id(caller, ["update", part.name()], &completed(&target, &r.json), &mut options);
-        self.ops.update(caller, &target, part, &r.json, &options).await.map(reply).map_err(status)
-    }
-
-    pub(super) async fn patch(&self, caller: &Caller, r: api::PatchRequest) -> Result<api::ObjectReply, Status> {
-        let (target, mut options) = (target(&self.ops, r.key).await?, options(r.request_id, r.dry_run));
-        let part = subresource(target.kind, &r.subresource).map_err(status)?;
-        let caller = &authorized(&self.ops, caller, "patch", &target, part.name()).await?;
-        audit::request_body(&r.merge_patch);
-        self.ops.scope_request_id(caller, ["patch", part.name()], &target, &mut options);
-        self.ops.patch(caller, &target, part, &r.merge_patch, &options).await.map(reply).map_err(status)
+    pub(super) async fn write(&self, caller: &Caller, write: ObjectWrite) -> Result<api::ObjectReply, Status> {
+        let target = target(&self.ops, write.key).await?;
+        let mut options = options(write.request_id, write.dry_run);
+        let part = subresource(target.kind, &write.subresource).map_err(status)?;
+        let (action, verb, scope) = match write.method {
+            Method::Create => (Action::Create, "create", "create"),
+            Method::Apply => (Action::ClientSideApply, "patch", "apply"),
+            Method::Update => (Action::Replace(part), "update", "update"),
+            Method::Patch => (Action::Patch(PatchType::Merge, part), "patch", "patch"),
+        };
+        // A patch does not name its object.
+        let from_body = (write.method != Method::Patch).then(|| completed(&target, &write.body));
+        let named = from_body.as_ref().unwrap_or(&target);
+        let caller = authorized_write(&self.ops, caller, verb, (named, part.name()), &write.body).await?;
+        self.ops.scope_request_id(&caller, [scope, part.name()], named, &mut options);
+        let call = Call::new(&caller, &target, &options);
+        let answer = self.ops.write(call, WriteRequest::new(action, &write.body)).await.map_err(status)?;
+        Ok(if write.method == Method::Apply { reply_with_outcome(answer) } else { reply(answer) })
     }
 
     pub(super) async fn delete(&self, caller: &Caller, r: api::DeleteRequest) -> Result<api::DeleteReply, Status> {
@@ -104,23 +140,26 @@ impl Writes {
         self.ops.scope_request_id(caller, ["delete", ""], &target, &mut options);
         let mut done = self.ops.delete(caller, &target, &args, &options).await.map_err(status)?;
         // Otherwise the right to delete a Secret, with a dry run, would be the right to read it.
-        if target.kind == Resource::Secret && self.ops.decide(caller, &access_to("get", &target, "")).await.is_none() {
+        if target.kind == Resource::Secret
+            && self.ops.auth().decide(caller, &access_to("get", &target, "")).await.is_none()
+        {
             done.answer = Answer::of_gone(&target);
         }
         audit::response_body(&done.answer.json);
         Ok(api::DeleteReply { object: Some(object(done.answer)), removed: done.removed })
     }
 
-    /// Each write under way takes as much memory as the largest of these: what is larger than a create is put aside.
     async fn any(&self, caller: &Caller, write: Option<Write>) -> Result<Outcome, Status> {
-        match write {
-            Some(Write::Create(r)) => self.create(caller, r).await.map(Outcome::Done),
-            Some(Write::Apply(r)) => Box::pin(self.apply(caller, r)).await.map(Outcome::Done),
-            Some(Write::Update(r)) => Box::pin(self.update(caller, r)).await.map(Outcome::Done),
-            Some(Write::Patch(r)) => Box::pin(self.patch(caller, r)).await.map(Outcome::Done),
-            Some(Write::Delete(r)) => Box::pin(self.delete(caller, r)).await.map(Outcome::Deleted),
-            None => Err(status(ApiError::BadRequest("this member does not support this type of write".into()))),
-        }
+        let write: ObjectWrite = match write {
+            Some(Write::Create(r)) => r.into(),
+            Some(Write::Apply(r)) => r.into(),
+            Some(Write::Update(r)) => r.into(),
+            Some(Write::Patch(r)) => r.into(),
+            // Boxed, or each write under way would take the memory of a delete.
+            Some(Write::Delete(r)) => return Box::pin(self.delete(caller, r)).await.map(Outcome::Deleted),
+            None => return Err(status(ApiError::BadRequest("this member does not support this type of write".into()))),
+        };
+        self.write(caller, write).await.map(Outcome::Done)
     }
 }
 
@@ -158,7 +197,7 @@ impl Sender {
 }
 
 fn refusal(status: &Status) -> api::Refusal {
-    let details = bytes::Bytes::copy_from_slice(status.details());
+    let details = Bytes::copy_from_slice(status.details());
     api::Refusal { code: status.code().into(), message: status.message().to_owned(), details }
 }
 

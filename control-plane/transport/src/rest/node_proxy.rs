@@ -77,7 +77,7 @@ pub(super) async fn serve(state: &State, mut request: Request, route: &Route) ->
 /// Monitoring systems have `nodes/proxy` for metrics, which must not let them read every log.
 async fn authorize_logs(state: &State, request: &Request, name: &str) -> Result<()> {
     let access = ResourceAccess { verb: "get", group: "", resource: "nodes", subresource: "log", namespace: "", name };
-    if state.ops.decide(&request.caller, &Access::Resource(access)).await.is_none() {
+    if state.ops.auth().decide(&request.caller, &Access::Resource(access)).await.is_none() {
         let why = format!("reading the logs of node {name} needs the permission to get nodes/log");
         return Err(Error::new(StatusCode::FORBIDDEN, "Forbidden", why));
     }

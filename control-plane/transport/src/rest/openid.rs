@@ -21,7 +21,7 @@ pub(super) async fn key_set(state: &State) -> Result<Response> {
 }
 
 async fn keys(state: &State) -> Result<Value> {
-    Ok(state.ops.token_key_set().await?)
+    Ok(state.ops.auth().token_key_set().await?)
 }
 
 fn cacheable(content_type: &'static str, document: &Value) -> Response {

@@ -175,9 +175,9 @@ async fn stored(state: &State, request: Request, route: &Route, verb: Verb) -> R
         Verb::Get => read::get(state, &request, &target, part, &view).await,
         Verb::List => read::list(state, &request, &target, view).await,
         Verb::Watch => watch::watch(state, &request, &target, view).await,
-        Verb::Create if !named && !all_namespaces => write::create(state, request, &target, &view).await,
-        Verb::Update if named => write::update(state, request, &target, part, &view).await,
-        Verb::Patch if named => write::patch(state, request, &target, part, &view).await,
+        Verb::Create if named || all_namespaces => Err(Error::method_not_allowed()),
+        Verb::Update | Verb::Patch if !named => Err(Error::method_not_allowed()),
+        Verb::Create | Verb::Update | Verb::Patch => write::serve(state, request, verb, &target, part, &view).await,
         Verb::Delete if part == Subresource::Main => delete::delete(state, request, &target, &view).await,
         Verb::DeleteCollection if !all_namespaces && delete::supports_collection(kind) => {
             delete::delete_collection(state, request, &target, view).await

@@ -2,40 +2,35 @@
 
 use bytes::Bytes;
 use http::StatusCode;
-use trellis_apiserver::ops::{Answer, Effect, FieldOptions, PatchType, Target};
+use trellis_apiserver::ops::{Action, Answer, Call, Effect, FieldOptions, PatchType, Target, WriteRequest};
 use trellis_model::Subresource;
 
+use super::route::Verb;
 use super::view::View;
 use super::{Error, Request, Response, Result, State, body, response};
 
-pub(super) async fn create(state: &State, mut request: Request, target: &Target, view: &View) -> Result<Response> {
-    let (options, fields) = (request.write_options()?, field_options(&request)?);
-    let json = request.json().await?;
-    let answer = state.ops.create_managed(&request.caller, target, &json, &options, &fields).await;
-    written(answer.map_err(|error| Error::from(error).warned(&options))?, view)
-}
-
-pub(super) async fn update(
+/// Serves a create, an update or a patch.
+pub(super) async fn serve(
     state: &State,
     mut request: Request,
+    verb: Verb,
     target: &Target,
     part: Subresource,
     view: &View,
 ) -> Result<Response> {
-    let (options, fields) = (request.write_options()?, field_options(&request)?);
-    let json = request.json().await?;
-    let answer = state.ops.update_managed(&request.caller, target, part, &json, &options, &fields).await;
+    let options = request.write_options()?;
+    let fields = field_options(&request)?;
+    let (action, body) = match verb {
+        Verb::Create => (Action::Create, request.json().await?),
+        Verb::Update => (Action::Update(part), request.json().await?),
+        _ => read_patch(&mut request, part).await?,
+    };
+    let write = WriteRequest { action, body: &body, fields: Some(&fields) };
+    let answer = state.ops.write(Call::new(&request.caller, target, &options), write).await;
     written(answer.map_err(|error| Error::from(error).warned(&options))?, view)
 }
 
-pub(super) async fn patch(
-    state: &State,
-    mut request: Request,
-    target: &Target,
-    part: Subresource,
-    view: &View,
-) -> Result<Response> {
-    let (options, fields) = (request.write_options()?, field_options(&request)?);
+async fn read_patch(request: &mut Request, part: Subresource) -> Result<(Action, Bytes)> {
     let media_type = request.media_type();
     let patch_type = PatchType::from_content_type(&media_type).ok_or_else(|| {
         Error::unsupported_media_type(&media_type, &PatchType::ALL.map(PatchType::content_type).join(", "))
@@ -46,8 +41,7 @@ pub(super) async fn patch(
         body::check_depth(&patch)?;
     }
     trellis_apiserver::audit::request_body(&patch);
-    let answer = state.ops.patch_managed(&request.caller, target, part, patch_type, &patch, &options, &fields).await;
-    written(answer.map_err(|error| Error::from(error).warned(&options))?, view)
+    Ok((Action::Patch(patch_type, part), patch))
 }
 
 fn field_options(request: &Request) -> Result<FieldOptions> {

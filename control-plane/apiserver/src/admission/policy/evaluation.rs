@@ -8,26 +8,25 @@ use trellis_model::rbac::Access;
 use super::Policy;
 use super::compile::Compiled;
 use crate::admission::{Review, Version, View};
-use crate::auth::{Caller, User, UserInfo};
+use crate::auth::{Auth, Caller, User, UserInfo};
 use crate::background;
 use crate::budget::{Budget, STEPS};
 use crate::cel::admission::PolicyInput;
 use crate::cel::{Activation, AdmissionInput, Authorizer, Decision};
 use crate::error::ApiError;
-use crate::ops::Ops;
 
 /// How many of a request's steps run on its async thread. Ordinary policies take a few hundred.
 const INLINE_STEPS: u64 = 100_000;
 
 /// Answers `authorizer` from the local replica.
 pub(super) struct RequestAuthorizer {
-    ops: Ops,
+    auth: Arc<Auth>,
     caller: Caller,
 }
 
 impl RequestAuthorizer {
     pub(super) fn new(review: &Review<'_>) -> Self {
-        Self { ops: review.ops.clone(), caller: review.attributes.caller.clone() }
+        Self { auth: Arc::clone(review.context.auth()), caller: review.attributes.caller.clone() }
     }
 }
 
@@ -35,7 +34,7 @@ impl Authorizer for RequestAuthorizer {
     fn check(&self, service_account: Option<(&str, &str)>, access: &Access<'_>) -> Decision {
         let other = service_account
             .map(|(namespace, name)| Caller::User(User::new(UserInfo::service_account(namespace, name))));
-        let reason = self.ops.decide_locally(other.as_ref().unwrap_or(&self.caller), access);
+        let reason = self.auth.decide_locally(other.as_ref().unwrap_or(&self.caller), access);
         Decision { allowed: reason.is_some(), reason: reason.unwrap_or_default() }
     }
 }

@@ -106,7 +106,7 @@ async fn call(
     if review.attributes.dry_run && webhook.has_side_effects {
         return Err(ApiError::BadRequest(format!("admission webhook {name:?} does not support dry run")));
     }
-    let mut response = match protocol::exchange(review.ops, webhook, view, phase).await {
+    let mut response = match protocol::exchange(review.context.admission(), webhook, view, phase).await {
         Ok(response) => response,
         Err(failure) if webhook.fails_open => {
             webhook.log_ignored(&failure);

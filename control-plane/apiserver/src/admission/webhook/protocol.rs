@@ -7,10 +7,9 @@ use serde_json::Value;
 
 use super::config::Webhook;
 use super::patch::Patch;
-use crate::admission::{View, random_uid};
+use crate::admission::{Admission, View, random_uid};
 use crate::error::Denial;
-use crate::ops::Ops;
-use crate::outbound::{Post, PostError};
+use crate::outbound::{self, Post, PostError};
 
 /// Room for a patch in base64 that replaces the largest object.
 const MAX_RESPONSE_BYTES: usize = 3 * 1024 * 1024;
@@ -132,7 +131,12 @@ struct Status {
     details: Option<Box<serde_json::value::RawValue>>,
 }
 
-pub(super) async fn exchange(ops: &Ops, webhook: &Webhook, view: &View, phase: Phase) -> Result<Response, Failure> {
+pub(super) async fn exchange(
+    admission: &Admission,
+    webhook: &Webhook,
+    view: &View,
+    phase: Phase,
+) -> Result<Response, Failure> {
     let version = webhook.review_version.ok_or(Failure::NoVersion)?;
     let uid = random_uid().to_string();
     let request =
@@ -140,7 +144,7 @@ pub(super) async fn exchange(ops: &Ops, webhook: &Webhook, view: &View, phase: P
     let body = serde_json::to_vec(&Sent { kind: KIND, api_version: version.api_version(), request })?.into();
     let post =
         Post { endpoint: &webhook.endpoint, body, timeout: webhook.timeout, max_response_bytes: MAX_RESPONSE_BYTES };
-    let received: Received = serde_json::from_slice(&ops.post(post).await?)?;
+    let received: Received = serde_json::from_slice(&outbound::send(admission.webhook_client(), post).await?)?;
 
     let response = received.response.ok_or(Failure::Invalid("it has no response field"))?;
     let patch = response.patch.filter(|patch| !patch.is_empty());

@@ -12,9 +12,9 @@ use trellis_store::Store;
 use super::claims::IdToken;
 use super::token::invalid;
 use super::user::{Token, User};
+use crate::auth::Auth;
 use crate::clock::now_seconds;
 use crate::error::ApiError;
-use crate::ops::Ops;
 use crate::settings;
 use crate::stored::stored;
 use mapping::Mapping;
@@ -24,7 +24,7 @@ const CA_KEY: &str = "ca.crt";
 
 /// The verifier of the current issuer. Another URL or CA discards it with its keys.
 #[derive(Default)]
-pub(crate) struct VerifierCache(Mutex<Option<Verifier>>);
+pub(super) struct VerifierCache(Mutex<Option<Verifier>>);
 
 impl VerifierCache {
     fn get(&self, issuer: Issuer) -> Verifier {
@@ -46,7 +46,7 @@ impl IdToken {
     }
 }
 
-impl Ops {
+impl Auth {
     /// The user of an ID token; `None` if the token does not name the configured issuer.
     ///
     /// # Errors
@@ -66,7 +66,7 @@ impl Ops {
     async fn verify_id_token(&self, token: UnverifiedToken) -> Result<User, ApiError> {
         let settings = settings::read(self.store());
         let url = settings.get(&oidc::ISSUER_URL);
-        let verifier = self.oidc_verifier_cache().get(Issuer::new(url.clone(), issuer_ca(self.store(), &settings)?));
+        let verifier = self.oidc_verifier.get(Issuer::new(url.clone(), issuer_ca(self.store(), &settings)?));
         let audiences = settings.get(&oidc::CLIENT_ID);
         let claims = verifier.verify(&token, &audiences).await.map_err(|error| match error {
             // Not Unauthenticated: the client must keep its token, and another member may have the keys.

@@ -51,14 +51,22 @@ async fn a_request_id_that_was_used_before_opens_nothing() {
     let once = WriteOptions { request_id: "x".into(), ..WriteOptions::default() };
     let event = json!({"apiVersion": "v1", "kind": "Event", "metadata": {"name": "e", "namespace": "default"},
         "involvedObject": {"kind": "Pod", "name": "p", "namespace": "default"}, "reason": "R", "type": "Normal"});
-    bed.ops.create(&me, &target(Resource::Event, "e"), event.to_string().as_bytes(), &once).await.unwrap();
-    forbidden(bed.ops.patch(&me, &theirs, Part::Status, b"{}", &once).await);
+    bed.ops
+        .write(Call::new(&me, &target(Resource::Event, "e"), &once), WriteRequest::create(event.to_string().as_bytes()))
+        .await
+        .unwrap();
+    forbidden(bed.ops.write(Call::new(&me, &theirs, &once), WriteRequest::merge_patch(Part::Status, b"{}")).await);
     let now = DeleteArgs { grace_seconds: Some(0), ..DeleteArgs::default() };
     forbidden(bed.ops.delete(&me, &theirs, &now, &once).await);
     // Nor does a create answer what another request made.
     bed.create(Resource::Node, &node("n1")).await.unwrap();
-    let again =
-        bed.ops.create(&me, &Target::new(Resource::Node, "", ""), node("n1").to_string().as_bytes(), &once).await;
+    let again = bed
+        .ops
+        .write(
+            Call::new(&me, &Target::new(Resource::Node, "", ""), &once),
+            WriteRequest::create(node("n1").to_string().as_bytes()),
+        )
+        .await;
     assert!(matches!(refused(again), ApiError::AlreadyExists { .. }));
 }
 
@@ -91,7 +99,13 @@ async fn apply_does_not_tell_an_agent_what_there_is() {
     bed.create(Resource::Secret, &secret("s-1")).await.unwrap();
     let told = async |name: &str| {
         let (place, manifest) = (target(Resource::Secret, name), secret(name).to_string());
-        let done = bed.ops.apply(&agent("n1"), &place, manifest.as_bytes(), &WriteOptions::default()).await;
+        let done = bed
+            .ops
+            .write(
+                Call::new(&agent("n1"), &place, &WriteOptions::default()),
+                WriteRequest::new(Action::ClientSideApply, manifest.as_bytes()),
+            )
+            .await;
         refused(done).to_string().replace(name, "")
     };
     assert_eq!(told("s-1").await, told("s-2").await);
@@ -215,8 +229,19 @@ async fn only_the_agent_of_a_member_labels_its_node_and_only_with_that_role() {
     bed.create_as(&worker, Resource::Node, &labelled("w", "topology.kubernetes.io/zone")).await.unwrap();
     for label in restricted {
         let (json, options) = (labelled("w", label).to_string(), WriteOptions::default());
-        forbidden(bed.ops.update(&worker, &own, Part::Main, json.as_bytes(), &options).await);
-        forbidden(bed.ops.apply(&worker, &own, json.as_bytes(), &options).await);
+        forbidden(
+            bed.ops
+                .write(
+                    Call::new(&worker, &own, &options),
+                    WriteRequest::new(Action::Replace(Part::Main), json.as_bytes()),
+                )
+                .await,
+        );
+        forbidden(
+            bed.ops
+                .write(Call::new(&worker, &own, &options), WriteRequest::new(Action::ClientSideApply, json.as_bytes()))
+                .await,
+        );
         forbidden(bed.patch(&worker, &own, Part::Main, change(label, "".into())).await);
         let reported = bed.patch(&worker, &own, Part::Status, change(label, "".into())).await.unwrap();
         assert!(reported["metadata"]["labels"].get(label).is_none(), "{reported}");
@@ -321,5 +346,5 @@ async fn only_a_member_with_quorum_denies_a_user() {
     let isolated = Ops::new(Arc::new(Isolated(InMemory::new())), Sealer::new(pki::Key::generate()));
     let error = refused(isolated.authorize(&user, &access).await);
     assert!(matches!(error, ApiError::Unavailable { .. }), "{error}");
-    assert_eq!(isolated.decide(&user, &access).await, None);
+    assert_eq!(isolated.auth().decide(&user, &access).await, None);
 }

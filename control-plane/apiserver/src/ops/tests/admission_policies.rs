@@ -114,8 +114,14 @@ async fn warn_and_audit_let_the_request_through() {
             {"key": "none", "valueExpression": "null"}]});
     bed.validating("p", policy, json!({"validationActions": ["Warn", "Audit"]})).await;
     let options = WriteOptions::default();
-    let answer =
-        bed.ops.create(&admin(), &target(Resource::Pod, ""), pod("a").to_string().as_bytes(), &options).await.unwrap();
+    let answer = bed
+        .ops
+        .write(
+            Call::new(&admin(), &target(Resource::Pod, ""), &options),
+            WriteRequest::create(pod("a").to_string().as_bytes()),
+        )
+        .await
+        .unwrap();
     assert_eq!(answer.warnings, ["Validation failed for ValidatingAdmissionPolicy 'p' with binding 'p': never"]);
     let [image, (_, failure)] = <[_; 2]>::try_from(options.notes.annotations()).unwrap();
     assert_eq!(image, ("p/image".to_owned(), "i:1".to_owned()));

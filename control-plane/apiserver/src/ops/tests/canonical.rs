@@ -53,10 +53,9 @@ impl Bed {
         let fields = FieldOptions { manager: manager.to_owned(), ..FieldOptions::default() };
         let (caller, target, options) = (admin(), target(kind, "web"), WriteOptions::default());
         let body = body.to_string().into_bytes();
-        let answer = match patch {
-            Some(patch) => self.ops.patch_managed(&caller, &target, Part::Main, patch, &body, &options, &fields).await,
-            None => self.ops.update_managed(&caller, &target, Part::Main, &body, &options, &fields).await,
-        };
+        let action = patch.map_or(Action::Update(Part::Main), |patch| Action::Patch(patch, Part::Main));
+        let request = WriteRequest { action, body: &body, fields: Some(&fields) };
+        let answer = self.ops.write(Call::new(&caller, &target, &options), request).await;
         read(&answer.unwrap())
     }
 }
@@ -87,7 +86,15 @@ async fn an_unchanged_spec_keeps_its_old_spelling_generation_and_owners() {
             bed.write_as("helm", kind, patch, &manifest).await;
         }
         let (json, options) = (manifest.to_string(), WriteOptions::default());
-        let last = read(&bed.ops.apply(&admin(), &target(kind, "web"), json.as_bytes(), &options).await.unwrap());
+        let last = read(
+            &bed.ops
+                .write(
+                    Call::new(&admin(), &target(kind, "web"), &options),
+                    WriteRequest::new(Action::ClientSideApply, json.as_bytes()),
+                )
+                .await
+                .unwrap(),
+        );
         assert_eq!(last["spec"], stored["spec"]);
         assert_eq!(last["metadata"]["generation"], 1, "{kind}");
     }

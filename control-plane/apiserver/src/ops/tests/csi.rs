@@ -59,8 +59,13 @@ async fn an_agent_has_only_its_own_csi_node_and_attachments() {
         "spec": {"drivers": []}});
     let own = Target::new(Resource::CSINode, "", "n1");
     let (json, options) = (csi_node.to_string(), WriteOptions::default());
-    forbidden(bed.ops.create(&agent("n2"), &own, json.as_bytes(), &options).await.map(|answer| read(&answer)));
-    bed.ops.create(&agent("n1"), &own, json.as_bytes(), &options).await.unwrap();
+    forbidden(
+        bed.ops
+            .write(Call::new(&agent("n2"), &own, &options), WriteRequest::create(json.as_bytes()))
+            .await
+            .map(|answer| read(&answer)),
+    );
+    bed.ops.write(Call::new(&agent("n1"), &own, &options), WriteRequest::create(json.as_bytes())).await.unwrap();
     forbidden(bed.get(&agent("n2"), &own).await);
 
     let attachment = json!({"apiVersion": "storage.k8s.io/v1", "kind": "VolumeAttachment", "metadata": {"name": "a"},

@@ -174,7 +174,13 @@ async fn a_service_that_prefers_dual_stack_stays_as_it_is_when_ipv6_is_turned_on
     let warnings = async |name: &str| {
         let options = WriteOptions { dry_run: true, ..WriteOptions::default() };
         let json = service(name, manifest["spec"].clone()).to_string();
-        let created = bed.ops.create(&admin(), &target(Resource::Service, name), json.as_bytes(), &options).await;
+        let created = bed
+            .ops
+            .write(
+                Call::new(&admin(), &target(Resource::Service, name), &options),
+                WriteRequest::create(json.as_bytes()),
+            )
+            .await;
         created.unwrap().warnings
     };
     bed.create(Resource::Service, &manifest).await.unwrap();

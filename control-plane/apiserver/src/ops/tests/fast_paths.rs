@@ -10,11 +10,9 @@ impl Bed {
         let target = target(Resource::Pod, pod["metadata"]["name"].as_str().unwrap());
         let (caller, body, options) = (admin(), pod.to_string().into_bytes(), WriteOptions::default());
         let fields = FieldOptions { manager: "test".into(), ..FieldOptions::default() };
-        let answer = if apply {
-            self.ops.patch_managed(&caller, &target, Part::Main, PatchType::Apply, &body, &options, &fields).await
-        } else {
-            self.ops.create_managed(&caller, &target, &body, &options, &fields).await
-        };
+        let action = if apply { Action::Patch(PatchType::Apply, Part::Main) } else { Action::Create };
+        let request = WriteRequest { action, body: &body, fields: Some(&fields) };
+        let answer = self.ops.write(Call::new(&caller, &target, &options), request).await;
         read(&answer.unwrap())
     }
 }

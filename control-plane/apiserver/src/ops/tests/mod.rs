@@ -83,7 +83,8 @@ impl Bed {
         let target = Target::new(kind, "", "");
         let json = object.to_string();
         let options = WriteOptions::default();
-        let answer = self.ops.create(caller, &target, json.as_bytes(), &options).await?;
+        let answer =
+            self.ops.write(Call::new(caller, &target, &options), WriteRequest::create(json.as_bytes())).await?;
         Ok(read(&answer))
     }
 
@@ -94,7 +95,10 @@ impl Bed {
     pub async fn patch(&self, caller: &Caller, target: &Target, part: Part, patch: Value) -> Result<Value, ApiError> {
         let text = patch.to_string();
         let options = WriteOptions::default();
-        self.ops.patch(caller, target, part, text.as_bytes(), &options).await.map(|a| read(&a))
+        self.ops
+            .write(Call::new(caller, target, &options), WriteRequest::merge_patch(part, text.as_bytes()))
+            .await
+            .map(|a| read(&a))
     }
 
     pub async fn delete(&self, caller: &Caller, target: &Target, grace: Option<i64>) -> Result<Deleted, ApiError> {

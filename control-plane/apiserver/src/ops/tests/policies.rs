@@ -60,8 +60,14 @@ async fn a_restricted_namespace_refuses_new_privileged_pods_and_leaves_running_o
     let enforce = |level: &str| json!({"metadata": {"labels": {"pod-security.kubernetes.io/enforce": level}}});
     assert!(bed.patch(&admin(), &namespace, Part::Main, enforce("strict")).await.is_err());
     let patch = enforce("restricted").to_string();
-    let answer =
-        bed.ops.patch(&admin(), &namespace, Part::Main, patch.as_bytes(), &WriteOptions::default()).await.unwrap();
+    let answer = bed
+        .ops
+        .write(
+            Call::new(&admin(), &namespace, &WriteOptions::default()),
+            WriteRequest::merge_patch(Part::Main, patch.as_bytes()),
+        )
+        .await
+        .unwrap();
     assert!(answer.warnings[0].starts_with("existing Pod \"old\" would violate"), "{:?}", answer.warnings);
     let error = bed.create(Resource::Pod, &privileged("new")).await.unwrap_err().to_string();
     assert!(error.contains("container \"a\" must not set securityContext.privileged=true"), "{error}");

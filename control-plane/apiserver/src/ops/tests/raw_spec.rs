@@ -57,7 +57,7 @@ fn random_report(rng: &mut StdRng, name: &str) -> Value {
 struct Webhook;
 
 impl WebhookClient for Webhook {
-    fn post<'a>(&'a self, _: &'a Ops, post: Post<'a>) -> BoxFuture<'a, Result<Bytes, CallError>> {
+    fn post<'a>(&'a self, post: Post<'a>) -> BoxFuture<'a, Result<Bytes, CallError>> {
         let mut review: Value = serde_json::from_slice(&post.body).unwrap();
         let request = review["request"].take();
         let patch = json!([{"op": "add", "path": "/status/reason", "value": request["object"]["spec"]["nodeName"]}]);
@@ -114,9 +114,19 @@ impl Bed {
             let reset = Op::Put { key: target.key(), when: When::Always, object: before.object.clone() };
             self.ops.commit(None, vec![reset]).await.unwrap();
             let answer = if is_patch {
-                self.ops.patch(caller, &target, Part::Status, body.as_bytes(), &options).await
+                self.ops
+                    .write(
+                        Call::new(caller, &target, &options),
+                        WriteRequest::merge_patch(Part::Status, body.as_bytes()),
+                    )
+                    .await
             } else {
-                self.ops.update(caller, &target, Part::Status, body.as_bytes(), &options).await
+                self.ops
+                    .write(
+                        Call::new(caller, &target, &options),
+                        WriteRequest::new(Action::Replace(Part::Status), body.as_bytes()),
+                    )
+                    .await
             };
             let answer = answer.map_err(|error| error.to_string()).map(|answer| {
                 let mut pod = read(&answer);

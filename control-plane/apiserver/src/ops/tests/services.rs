@@ -84,7 +84,13 @@ async fn a_node_port_cannot_take_the_port_of_a_load_balancer() {
     assert!(error.contains("provided port is already allocated to Service default/shop"), "{error}");
     let own = service("shop", spec("LoadBalancer", 30080)).to_string();
     let shop = target(Resource::Service, "shop");
-    bed.ops.apply(&admin(), &shop, own.as_bytes(), &WriteOptions::default()).await.unwrap();
+    bed.ops
+        .write(
+            Call::new(&admin(), &shop, &WriteOptions::default()),
+            WriteRequest::new(Action::ClientSideApply, own.as_bytes()),
+        )
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -95,15 +101,22 @@ async fn retries_dry_runs_and_repeated_applies_allocate_nothing_more() {
         service("web", json!({"type": "LoadBalancer", "externalTrafficPolicy": "Local", "ports": [{"port": 80}]}))
             .to_string();
     let dry = WriteOptions { dry_run: true, ..WriteOptions::default() };
-    bed.ops.create(&admin(), &web, text.as_bytes(), &dry).await.unwrap();
+    bed.ops.write(Call::new(&admin(), &web, &dry), WriteRequest::create(text.as_bytes())).await.unwrap();
     assert_eq!(allocations(&bed), 0);
     let once = WriteOptions { request_id: "r".into(), ..WriteOptions::default() };
-    let made = bed.ops.create(&admin(), &web, text.as_bytes(), &once).await.unwrap();
-    let retried = bed.ops.create(&admin(), &web, text.as_bytes(), &once).await.unwrap();
+    let made = bed.ops.write(Call::new(&admin(), &web, &once), WriteRequest::create(text.as_bytes())).await.unwrap();
+    let retried = bed.ops.write(Call::new(&admin(), &web, &once), WriteRequest::create(text.as_bytes())).await.unwrap();
     assert_eq!(read(&made), read(&retried));
     let plain = WriteOptions::default();
-    bed.ops.apply(&admin(), &web, text.as_bytes(), &plain).await.unwrap();
-    let again = bed.ops.apply(&admin(), &web, text.as_bytes(), &plain).await.unwrap();
+    bed.ops
+        .write(Call::new(&admin(), &web, &plain), WriteRequest::new(Action::ClientSideApply, text.as_bytes()))
+        .await
+        .unwrap();
+    let again = bed
+        .ops
+        .write(Call::new(&admin(), &web, &plain), WriteRequest::new(Action::ClientSideApply, text.as_bytes()))
+        .await
+        .unwrap();
     assert_eq!((again.effect, &read(&again)["spec"]), (Effect::Unchanged, &read(&made)["spec"]));
     assert_eq!(allocations(&bed), 3);
 }

@@ -46,7 +46,9 @@ async fn names_are_generated_and_a_retried_create_makes_one() {
     let place = Target::new(Resource::Pod, "default", "");
     let go = |id: &'static str| {
         let (bed, json, place) = (&bed, &json, &place);
-        async move { bed.ops.create(&admin(), place, json.as_bytes(), &named(id)).await.unwrap() }
+        async move {
+            bed.ops.write(Call::new(&admin(), place, &named(id)), WriteRequest::create(json.as_bytes())).await.unwrap()
+        }
     };
     let (first, again, other) = (go("r1").await, go("r1").await, go("r2").await);
     assert_eq!(read(&first), read(&again));
@@ -91,9 +93,17 @@ async fn a_retried_create_makes_one_also_when_the_namespace_changed_meanwhile() 
         let mut sent = pod("");
         sent["metadata"] = meta;
         let (json, place) = (sent.to_string(), Target::new(Resource::Pod, "default", ""));
-        let first = bed.ops.create(&admin(), &place, json.as_bytes(), &named("r")).await.unwrap();
+        let first = bed
+            .ops
+            .write(Call::new(&admin(), &place, &named("r")), WriteRequest::create(json.as_bytes()))
+            .await
+            .unwrap();
         // Its answer was lost.
-        let again = bed.ops.create(&admin(), &place, json.as_bytes(), &named("r")).await.unwrap();
+        let again = bed
+            .ops
+            .write(Call::new(&admin(), &place, &named("r")), WriteRequest::create(json.as_bytes()))
+            .await
+            .unwrap();
         assert_eq!(read(&first), read(&again));
         assert_eq!(bed.ops.store().list_kinds(&["Pod"]).0[0].len(), 1);
     }
@@ -110,8 +120,12 @@ async fn another_callers_request_id_is_another_request() {
         .to_string()
     };
     let (one, two) = (event("one"), event("two"));
-    bed.ops.create(&agent("n1"), &place, one.as_bytes(), &named("x")).await.unwrap();
-    let made = bed.ops.create(&agent("n2"), &place, two.as_bytes(), &named("x")).await.unwrap();
+    bed.ops.write(Call::new(&agent("n1"), &place, &named("x")), WriteRequest::create(one.as_bytes())).await.unwrap();
+    let made = bed
+        .ops
+        .write(Call::new(&agent("n2"), &place, &named("x")), WriteRequest::create(two.as_bytes()))
+        .await
+        .unwrap();
     assert_eq!(made.key.name, "two");
 }
 
@@ -168,7 +182,11 @@ async fn unknown_fields_are_warned_about() {
     sent["spec"]["colour"] = "red".into();
     let json = sent.to_string();
     let place = Target::new(Resource::Pod, "default", "p");
-    let made = bed.ops.create(&admin(), &place, json.as_bytes(), &WriteOptions::default()).await.unwrap();
+    let made = bed
+        .ops
+        .write(Call::new(&admin(), &place, &WriteOptions::default()), WriteRequest::create(json.as_bytes()))
+        .await
+        .unwrap();
     assert!(made.warnings.iter().any(|w| w.contains("spec.colour")), "{:?}", made.warnings);
 }
 
@@ -178,12 +196,12 @@ async fn a_dry_run_does_everything_but_store() {
     let dry = WriteOptions { dry_run: true, ..WriteOptions::default() };
     let place = target(Resource::Pod, "p");
     let json = pod("p").to_string();
-    bed.ops.create(&admin(), &place, json.as_bytes(), &dry).await.unwrap();
+    bed.ops.write(Call::new(&admin(), &place, &dry), WriteRequest::create(json.as_bytes())).await.unwrap();
     assert!(bed.ops.store().get(&place.key()).is_none());
     bed.create(Resource::Pod, &pod("p")).await.unwrap();
     let revision = bed.ops.store().revision();
     let patch = br#"{"metadata":{"labels":{"x":"y"}}}"#;
-    bed.ops.patch(&admin(), &place, Part::Main, patch, &dry).await.unwrap();
+    bed.ops.write(Call::new(&admin(), &place, &dry), WriteRequest::merge_patch(Part::Main, patch)).await.unwrap();
     let args = DeleteArgs::default();
     bed.ops.delete(&admin(), &place, &args, &dry).await.unwrap();
     assert_eq!(bed.ops.store().revision(), revision);
@@ -198,7 +216,12 @@ async fn an_update_from_an_old_revision_is_a_conflict() {
     let text = object.to_string();
     let go = || async {
         let options = WriteOptions::default();
-        bed.ops.update(&admin(), &place, Part::Main, text.as_bytes(), &options).await
+        bed.ops
+            .write(
+                Call::new(&admin(), &place, &options),
+                WriteRequest::new(Action::Replace(Part::Main), text.as_bytes()),
+            )
+            .await
     };
     go().await.unwrap();
     let error = refused(go().await);
@@ -208,7 +231,10 @@ async fn an_update_from_an_old_revision_is_a_conflict() {
     object["metadata"]["uid"] = "other".into();
     let text = object.to_string();
     let options = WriteOptions::default();
-    let other = bed.ops.update(&admin(), &place, Part::Main, text.as_bytes(), &options).await;
+    let other = bed
+        .ops
+        .write(Call::new(&admin(), &place, &options), WriteRequest::new(Action::Replace(Part::Main), text.as_bytes()))
+        .await;
     assert!(refused(other).to_string().contains("UID in precondition"));
 }
 
@@ -221,7 +247,11 @@ async fn a_retried_update_is_answered() {
     let text = object.to_string();
     for _ in 0..2 {
         let (me, once) = (admin(), named("u"));
-        let done = bed.ops.update(&me, &place, Part::Main, text.as_bytes(), &once).await.unwrap();
+        let done = bed
+            .ops
+            .write(Call::new(&me, &place, &once), WriteRequest::new(Action::Replace(Part::Main), text.as_bytes()))
+            .await
+            .unwrap();
         assert_eq!(read(&done)["data"]["k"], "2");
     }
     for _ in 0..2 {
@@ -241,10 +271,21 @@ async fn a_retried_update_does_not_conflict_with_itself_where_it_is_heard_of_lat
     object["data"]["k"] = "2".into();
     let (place, text) = (target(Resource::ConfigMap, "c"), object.to_string());
     for ops in [&bed.ops, &late] {
-        let done = ops.update(&admin(), &place, Part::Main, text.as_bytes(), &named("u")).await.unwrap();
+        let done = ops
+            .write(
+                Call::new(&admin(), &place, &named("u")),
+                WriteRequest::new(Action::Replace(Part::Main), text.as_bytes()),
+            )
+            .await
+            .unwrap();
         assert_eq!(read(&done)["data"]["k"], "2");
     }
-    let other = late.update(&admin(), &place, Part::Main, text.as_bytes(), &named("v")).await;
+    let other = late
+        .write(
+            Call::new(&admin(), &place, &named("v")),
+            WriteRequest::new(Action::Replace(Part::Main), text.as_bytes()),
+        )
+        .await;
     assert!(matches!(refused(other), ApiError::Conflict { .. }), "the control: another request");
 }
 
@@ -324,7 +365,13 @@ async fn apply_creates_configures_prunes_and_leaves_unchanged() {
         let (bed, place) = (&bed, &place);
         async move {
             let text = manifest.to_string();
-            bed.ops.apply(&admin(), place, text.as_bytes(), &WriteOptions::default()).await.unwrap()
+            bed.ops
+                .write(
+                    Call::new(&admin(), place, &WriteOptions::default()),
+                    WriteRequest::new(Action::ClientSideApply, text.as_bytes()),
+                )
+                .await
+                .unwrap()
         }
     };
     let mut manifest = config_map("c", "1");
@@ -346,7 +393,14 @@ async fn apply_says_where_its_manifest_is_not_all() {
     let place = target(Resource::ConfigMap, "c");
     let apply = async || {
         let text = config_map("c", "1").to_string();
-        bed.ops.apply(&admin(), &place, text.as_bytes(), &WriteOptions::default()).await.unwrap().warnings
+        bed.ops
+            .write(
+                Call::new(&admin(), &place, &WriteOptions::default()),
+                WriteRequest::new(Action::ClientSideApply, text.as_bytes()),
+            )
+            .await
+            .unwrap()
+            .warnings
     };
     let mut object = config_map("c", "1");
     object["metadata"]["finalizers"] = json!(["example.com/a"]);
@@ -367,7 +421,14 @@ async fn a_config_map_that_no_annotation_could_hold_is_applied() {
     let text = config_map("c", &"x".repeat(1_000_000)).to_string();
     for effect in [Effect::Created, Effect::Unchanged] {
         let place = target(Resource::ConfigMap, "c");
-        let done = bed.ops.apply(&admin(), &place, text.as_bytes(), &WriteOptions::default()).await.unwrap();
+        let done = bed
+            .ops
+            .write(
+                Call::new(&admin(), &place, &WriteOptions::default()),
+                WriteRequest::new(Action::ClientSideApply, text.as_bytes()),
+            )
+            .await
+            .unwrap();
         assert_eq!(done.effect, effect);
     }
 }
@@ -471,7 +532,11 @@ async fn a_repeated_write_that_ended_an_object_succeeds_and_names_it() {
     let patch = |id: &'static str| {
         let (bed, place) = (&bed, &place);
         let text = json!({"metadata": {"finalizers": null}}).to_string();
-        async move { bed.ops.patch(&admin(), place, Part::Main, text.as_bytes(), &named(id)).await }
+        async move {
+            bed.ops
+                .write(Call::new(&admin(), place, &named(id)), WriteRequest::merge_patch(Part::Main, text.as_bytes()))
+                .await
+        }
     };
     let gone = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "c", "namespace": "default"}});
     patch("r1").await.unwrap();
@@ -597,7 +662,13 @@ async fn apply_does_not_undo_what_it_has_not_seen() {
     let bed = Bed::new().await;
     let (place, options) = (target(Resource::ConfigMap, "c"), WriteOptions::default());
     let apply = async |object: &Value| {
-        bed.ops.apply(&admin(), &place, object.to_string().as_bytes(), &options).await.map(|answer| answer.effect)
+        bed.ops
+            .write(
+                Call::new(&admin(), &place, &options),
+                WriteRequest::new(Action::ClientSideApply, object.to_string().as_bytes()),
+            )
+            .await
+            .map(|answer| answer.effect)
     };
     apply(&config_map("c", "1")).await.unwrap();
     // As `get -o yaml` prints it.
@@ -662,7 +733,11 @@ async fn duplicate_owners_are_stored_once_and_impossible_metadata_is_refused() {
     let mut child = config_map("child", "");
     child["metadata"]["ownerReferences"] = json!([owner, owner]);
     let (at, json) = (target(Resource::ConfigMap, "child"), child.to_string());
-    let created = bed.ops.create(&admin(), &at, json.as_bytes(), &WriteOptions::default()).await.unwrap();
+    let created = bed
+        .ops
+        .write(Call::new(&admin(), &at, &WriteOptions::default()), WriteRequest::create(json.as_bytes()))
+        .await
+        .unwrap();
     assert_eq!(read(&created)["metadata"]["ownerReferences"], json!([owner]));
     assert!(created.warnings.iter().any(|warning| warning.contains("duplicate entries")), "{:?}", created.warnings);
 
@@ -676,4 +751,25 @@ async fn duplicate_owners_are_stored_once_and_impossible_metadata_is_refused() {
         let refusal = refused(bed.patch(&admin(), &at, Part::Main, json!({"metadata": metadata})).await);
         assert!(matches!(refusal, ApiError::Invalid { .. }), "{refusal}");
     }
+}
+
+#[tokio::test]
+async fn field_options_decide_how_a_replace_or_merge_patch_is_judged() {
+    let bed = Bed::new().await;
+    let (caller, place, options) = (admin(), target(Resource::ConfigMap, "c"), WriteOptions::default());
+    let call = Call::new(&caller, &place, &options);
+    let fields = FieldOptions::default();
+    let mistyped = br#"{"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "c"}, "data": 1}"#;
+    let replace = WriteRequest::new(Action::Replace(Part::Main), mistyped);
+    let patch = WriteRequest::merge_patch(Part::Main, mistyped);
+    let managed_replace = WriteRequest { fields: Some(&fields), ..replace };
+    let managed_patch = WriteRequest { fields: Some(&fields), ..patch };
+
+    assert!(matches!(bed.ops.write(call, replace).await, Err(ApiError::Invalid { .. })));
+    assert!(matches!(bed.ops.write(call, managed_replace).await, Err(ApiError::NotFound { .. })));
+
+    bed.create(Resource::ConfigMap, &config_map("c", "1")).await.unwrap();
+    assert!(matches!(bed.ops.write(call, managed_replace).await, Err(ApiError::BadRequest(_))));
+    assert!(matches!(bed.ops.write(call, patch).await, Err(ApiError::Invalid { .. })));
+    assert!(matches!(bed.ops.write(call, managed_patch).await, Err(ApiError::Unprocessable(_))));
 }

@@ -49,10 +49,10 @@ impl WatchStream {
         let (ops, sights) = (&self.ops, &self.sights);
         let kind_of = |object: &Versioned| sight_of(sights, &object.key).map(|sight| sight.target.kind);
         let kind = objects(self.pending.front_mut()?)
-            .find_map(|object| kind_of(object).filter(|kind| ops.needs_conversion(*kind, object)))?;
+            .find_map(|object| kind_of(object).filter(|kind| ops.context().needs_conversion(*kind, object)))?;
         let all = self.pending.iter_mut().take(BATCH).flat_map(objects);
         let mut batch: Vec<_> = all.filter(|object| kind_of(object) == Some(kind)).map(|o| Arc::clone(o)).collect();
         let ops = ops.clone();
-        Some(tokio::spawn(async move { ops.convert_all(kind, &mut batch).await.map(|()| batch) }))
+        Some(tokio::spawn(async move { ops.context().convert_all(kind, &mut batch).await.map(|()| batch) }))
     }
 }

@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::Event;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
-use trellis_apiserver::ops::{InMemory, Sealer, encode};
+use trellis_apiserver::ops::{Call, InMemory, Sealer, WriteRequest, encode};
 use trellis_base::reader;
 use trellis_model::AnyObject;
 use trellis_proto::api::node_captures_server::{NodeCaptures, NodeCapturesServer};
@@ -194,7 +194,11 @@ impl Bed {
         let object =
             json!({"apiVersion": kind.api_version(), "kind": kind.name(), "metadata": {"name": name}, "spec": spec});
         let (target, options) = (Target::new(kind, "a", ""), WriteOptions::default());
-        self.volumes.ops().create(&admin(), &target, object.to_string().as_bytes(), &options).await.unwrap();
+        self.volumes
+            .ops()
+            .write(Call::new(&admin(), &target, &options), WriteRequest::create(object.to_string().as_bytes()))
+            .await
+            .unwrap();
     }
 
     /// The error of an operation that must change nothing.

@@ -112,7 +112,7 @@ fn a_copy_that_fills_a_size_limited_clone_names_both_sizes() {
 
 #[tokio::test]
 async fn only_controllers_can_copy_an_invalid_source_from_a_released_template() {
-    use trellis_apiserver::ops::{ApiError, Target, WriteOptions};
+    use trellis_apiserver::ops::{ApiError, Call, Target, WriteOptions, WriteRequest};
 
     let bed = Bed::start().await;
     bed.put(item::<k8s_openapi::api::core::v1::Namespace>(json!({"metadata": {"name": "old"}})).object);
@@ -133,9 +133,10 @@ async fn only_controllers_can_copy_an_invalid_source_from_a_released_template() 
             let body = json!({"apiVersion": kind.api_version(), "kind": kind.name(), "metadata": {"name": "x"},
                 "spec": spec});
             let (body, controller) = (body.to_string(), Caller::System("test"));
-            ops.create(&controller, &target, body.as_bytes(), &options).await.unwrap();
+            ops.write(Call::new(&controller, &target, &options), WriteRequest::create(body.as_bytes())).await.unwrap();
             for (caller, body) in [(controller, body.replace("ReadWriteOnce", "Other")), (admin(), body)] {
-                let result = ops.create(&caller, &target, body.as_bytes(), &options).await;
+                let result =
+                    ops.write(Call::new(&caller, &target, &options), WriteRequest::create(body.as_bytes())).await;
                 assert!(matches!(result, Err(ApiError::Invalid { .. })), "{body}");
             }
         }

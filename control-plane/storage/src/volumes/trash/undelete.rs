@@ -8,10 +8,10 @@ use tokio::time::{Instant, sleep};
 use trellis_apiserver::audit;
 use trellis_apiserver::auth::Caller;
 use trellis_apiserver::ops::delete::DeleteArgs;
-use trellis_apiserver::ops::{ApiError, Target, WriteOptions};
+use trellis_apiserver::ops::{ApiError, Call, Target, WriteOptions, WriteRequest};
 use trellis_base::reader;
 use trellis_controllers::reconcile::{Item, Now};
-use trellis_model::{Resource, backup, storage};
+use trellis_model::{AnyObject, Resource, backup, storage};
 use trellis_proto::api::{TrashEntry, UndeleteReply, UndeleteRequest, UndeletedVolume};
 use trellis_proto::patience::stretched;
 use trellis_store::{Op, When};
@@ -173,7 +173,8 @@ impl VolumeOps {
                 continue;
             }
             let (target, claim) = (undelete.claim_target(), objects::claim(&undelete.entry, &undelete.claim));
-            if let Err(refusal) = ops.create_object(caller, &target, claim.into(), &options).await {
+            let json = AnyObject::from(claim).encode();
+            if let Err(refusal) = ops.write(Call::new(caller, &target, &options), WriteRequest::create(&json)).await {
                 for target in created {
                     ops.delete(&SYSTEM, &target, &DeleteArgs::default(), &options).await?;
                 }

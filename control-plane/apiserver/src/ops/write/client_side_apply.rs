@@ -1,4 +1,4 @@
-//! Apply: create what is missing; else merge three ways: what was applied last, what is there,
+//! Client-side apply: create what is missing; else merge three ways: what was applied last, what is there,
 //! and the new manifest. What was applied last is kept in kubectl's annotation. An object without it may have
 //! been applied by `kubectl apply --server-side`; the fields that kubectl owns then take its place.
 
@@ -9,12 +9,10 @@ use trellis_model::{AnyObject, Resource};
 
 use super::create::{Source, place};
 use super::modify::{Edit, revision_of};
-use super::ownership::{owners, record_update, with_schema};
-use super::{
-    Answer, ApiError, Call, Effect, FieldOptions, FieldValidation, Ops, Part, Target, WRITE_ATTEMPTS, WriteOptions,
-    admit,
-};
+use super::{FieldOptions, WriteRequest};
 use crate::auth::{Caller, Verb};
+use crate::ops::ownership::{owners, record_update, with_schema};
+use crate::ops::{Answer, ApiError, Call, FieldValidation, Ops, Part, WRITE_ATTEMPTS, admit};
 
 struct Applied {
     kind: Resource,
@@ -78,44 +76,16 @@ fn unexpected(old: &AnyObject, applied_before: bool) -> Option<String> {
 impl Ops {
     /// Makes the object be as the manifest says. A metadata.resourceVersion in it must match that of an object that is
     /// there: what others changed since is not undone unawares.
-    ///
-    /// # Errors
-    /// Those of [`Ops::create`] and [`Ops::update`].
-    pub async fn apply(
+    pub(super) async fn client_side_apply(
         &self,
-        caller: &Caller,
-        target: &Target,
-        json: &[u8],
-        options: &WriteOptions,
+        call: Call<'_>,
+        request: WriteRequest<'_>,
     ) -> Result<Answer, ApiError> {
-        self.client_side_apply(&Call { caller, target, options }, json, None).await
-    }
-
-    /// Like [`Ops::apply`], with field validation and a field manager.
-    ///
-    /// # Errors
-    /// Those of [`Ops::apply`] and [`Ops::create_managed`].
-    pub async fn apply_managed(
-        &self,
-        caller: &Caller,
-        target: &Target,
-        json: &[u8],
-        options: &WriteOptions,
-        fields: &FieldOptions,
-    ) -> Result<Answer, ApiError> {
-        self.client_side_apply(&Call { caller, target, options }, json, Some(fields)).await
-    }
-
-    async fn client_side_apply(
-        &self,
-        call: &Call<'_>,
-        json: &[u8],
-        fields: Option<&FieldOptions>,
-    ) -> Result<Answer, ApiError> {
-        let Call { caller, target, options } = *call;
+        let Call { caller, target, options } = call;
+        let fields = request.fields;
         let manager = fields.map(FieldOptions::manager).transpose()?;
         let validation = fields.map(|fields| fields.validation).unwrap_or_default();
-        let mut manifest = admit::parse_json(target, json)?;
+        let mut manifest = admit::parse_json(target, request.body)?;
         let revision = revision_of(manifest["metadata"]["resourceVersion"].as_str())?;
         remove_server_fields(&mut manifest);
         let (mut object, warnings) = decode(target.kind, &manifest, validation, self.linter())?;
@@ -131,10 +101,11 @@ impl Ops {
             manifest["metadata"]["namespace"] = target.namespace.clone().into();
         }
         let edit = Applied { kind: target.kind, manifest, manager, warnings, revision };
+        let call = Call { caller, target, options };
         self.backend().read_barrier().await?;
         for _ in 0..WRITE_ATTEMPTS {
             if self.store().get(&target.key()).is_none() {
-                match self.apply_new(caller, target, &edit, options).await {
+                match self.apply_new(call, &edit).await {
                     // Somebody made it meanwhile: merge into theirs.
                     Err(ApiError::AlreadyExists { .. }) => {
                         self.backend().read_barrier().await?;
@@ -142,8 +113,7 @@ impl Ops {
                     other => return other,
                 }
             }
-            let call = Call { caller, target, options };
-            match self.modify(&call, Part::Main, &edit).await {
+            match self.modify(call, Part::Main, &edit).await {
                 // Somebody removed it meanwhile: make it anew.
                 Err(ApiError::NotFound { .. }) => {}
                 Err(ApiError::Conflict { plural, name, why }) if revision.is_some() => {
@@ -156,19 +126,12 @@ impl Ops {
         Err(ApiError::modified(target.kind, &target.name))
     }
 
-    async fn apply_new(
-        &self,
-        caller: &Caller,
-        target: &Target,
-        edit: &Applied,
-        options: &WriteOptions,
-    ) -> Result<Answer, ApiError> {
-        let decode = || admit::typed(target.kind, &mut new_object(&edit.manifest)).map(|(object, _)| object);
+    async fn apply_new(&self, call: Call<'_>, edit: &Applied) -> Result<Answer, ApiError> {
+        let decode = || admit::typed(edit.kind, &mut new_object(&edit.manifest)).map(|(object, _)| object);
         let object = decode()?;
-        self.rule(caller, Verb::Create, target)?;
+        self.rule(call.caller, Verb::Create, call.target)?;
         let source = edit.manager.as_deref().map(|manager| Source::Body { manager, decode: &decode });
-        let mut answer = self.create_with_owners(caller, target, object, source, options).await?;
-        answer.effect = Effect::Created;
+        let mut answer = self.create_object(call, object, source).await?;
         answer.warnings.splice(..0, edit.warnings.iter().cloned());
         Ok(answer)
     }

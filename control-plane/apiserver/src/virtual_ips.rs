@@ -3,11 +3,8 @@
 //! A guard entry orders the two. Each allocation rewrites it on condition that it exists. Each change of the settings
 //! replaces it under a new key, on condition that it is unchanged. So allocations do not conflict with each other.
 
-mod holder;
-
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-pub use holder::{HolderReport, record_holder};
 use ipnetwork::Ipv4Network;
 use trellis_model::k8s_openapi::api::core::v1::Node;
 use trellis_model::k8s_openapi::api::networking::v1::ServiceCIDR;

@@ -8,10 +8,9 @@ use serde_json::{Value, json};
 use tokio::sync::{Mutex, MutexGuard};
 use trellis_model::names;
 
-use crate::admission::random_uid;
+use crate::admission::{Admission, random_uid};
 use crate::error::{ApiError, Denial};
-use crate::ops::Ops;
-use crate::outbound::{Endpoint, Post, PostError};
+use crate::outbound::{self, Endpoint, Post, PostError};
 use trellis_store::Versioned;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -124,12 +123,22 @@ impl Converter {
         tokio::time::timeout(TIMEOUT, self.reading.lock()).await.map_err(|_| self.error(&Failure::Busy))
     }
 
-    pub(crate) async fn convert_one(&self, ops: &Ops, object: Value, api_version: &str) -> Result<Value, ApiError> {
-        Ok(self.convert(ops, vec![object], api_version).await?.pop().unwrap_or_default())
+    pub(crate) async fn convert_one(
+        &self,
+        admission: &Admission,
+        object: Value,
+        api_version: &str,
+    ) -> Result<Value, ApiError> {
+        Ok(self.convert(admission, vec![object], api_version).await?.pop().unwrap_or_default())
     }
 
     /// The objects in `api_version`, in the same order. At most one call is made.
-    pub async fn convert(&self, ops: &Ops, mut objects: Vec<Value>, api_version: &str) -> Result<Vec<Value>, ApiError> {
+    pub async fn convert(
+        &self,
+        admission: &Admission,
+        mut objects: Vec<Value>,
+        api_version: &str,
+    ) -> Result<Vec<Value>, ApiError> {
         for object in &mut objects {
             // Without a webhook, objects keep the version that they were written in, which may have been removed since.
             if !self.versions.iter().any(|known| object["apiVersion"] == **known) {
@@ -139,12 +148,12 @@ impl Converter {
         let pending: Vec<&mut Value> =
             objects.iter_mut().filter(|object| object["apiVersion"] != api_version).collect();
         if !pending.is_empty() {
-            self.call(ops, pending, api_version).await.map_err(|failure| self.error(&failure))?;
+            self.call(admission, pending, api_version).await.map_err(|failure| self.error(&failure))?;
         }
         Ok(objects)
     }
 
-    async fn call(&self, ops: &Ops, objects: Vec<&mut Value>, api_version: &str) -> Result<(), Failure> {
+    async fn call(&self, admission: &Admission, objects: Vec<&mut Value>, api_version: &str) -> Result<(), Failure> {
         let uid = random_uid().to_string();
         let request = json!({"uid": uid, "desiredAPIVersion": api_version, "objects": objects});
         let mut review = json!({"kind": KIND, "apiVersion": self.review_version});
@@ -152,7 +161,7 @@ impl Converter {
         let body = serde_json::to_vec(&review)?.into();
         drop(review);
         let post = Post { endpoint: &self.endpoint, body, timeout: TIMEOUT, max_response_bytes: MAX_RESPONSE_BYTES };
-        let received: Received = serde_json::from_slice(&ops.post(post).await?)?;
+        let received: Received = serde_json::from_slice(&outbound::send(admission.webhook_client(), post).await?)?;
 
         let response = received.response.ok_or(Failure::Invalid("it has no response field"))?;
         if self.review_version == V1 {

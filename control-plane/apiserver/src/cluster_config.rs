@@ -1,13 +1,10 @@
 //! The cluster's own facts: seeded once, by the first leader, from what `cluster init` wrote.
 
-mod seed;
-
 use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
 use ipnetwork::IpNetwork;
-pub use seed::seed;
 use serde::{Deserialize, Serialize};
 use trellis_model::dual_stack::Ranges;
 use trellis_proto::file::{self, FileError};
@@ -18,7 +15,7 @@ use crate::error::ApiError;
 use crate::names;
 
 /// Format of what is written here.
-const VERSION: u32 = 1;
+pub(crate) const VERSION: u32 = 1;
 
 /// What `cluster init` leaves for the first leader: `bootstrap.json`.
 #[derive(Debug, Clone, Deserialize)]

@@ -19,12 +19,13 @@ use serde_json::value::RawValue;
 use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::{ManagedFieldsEntry, ObjectMeta};
 use trellis_model::patch::{Manager, Ownership};
 use trellis_model::schema::Schema;
-use trellis_model::{AnyObject, Resource};
+use trellis_model::{AnyObject, Resource, Subresource as Part};
 
-use super::{Part, now};
+use super::written_part;
+use crate::clock::now;
 
 /// Calls `f` with the merge rules of a kind.
-pub(super) fn with_schema<T>(kind: Resource, f: impl FnOnce(Schema<'_>) -> T) -> T {
+pub(crate) fn with_schema<T>(kind: Resource, f: impl FnOnce(Schema<'_>) -> T) -> T {
     if !kind.is_custom() {
         return f(Schema::builtin(kind));
     }
@@ -33,7 +34,7 @@ pub(super) fn with_schema<T>(kind: Resource, f: impl FnOnce(Schema<'_>) -> T) ->
 }
 
 /// The owners of an object's fields; none if its `managedFields` are malformed.
-pub(super) fn owners(object: &AnyObject) -> Ownership {
+pub(crate) fn owners(object: &AnyObject) -> Ownership {
     object.meta().managed_fields.as_deref().and_then(Ownership::decode).unwrap_or_default()
 }
 
@@ -60,7 +61,7 @@ pub(crate) fn set_defaults_and_owner(object: &mut AnyObject, manager: &str) {
 ///
 /// Entries that `new` already has replace the stored ones, unless they are malformed or the write is to a subresource.
 /// An empty list or one empty entry removes them all.
-pub(super) fn record_update(old: &AnyObject, new: &mut AnyObject, part: Part, manager: &str) {
+pub(crate) fn record_update(old: &AnyObject, new: &mut AnyObject, part: Part, manager: &str) {
     let given = new.meta_mut().managed_fields.take().filter(|_| part == Part::Main);
     if given.as_deref().is_some_and(|given| given.is_empty() || given == [ManagedFieldsEntry::default()]) {
         new.meta_mut().managed_fields = Some(Vec::new());
@@ -76,7 +77,7 @@ pub(super) fn record_update(old: &AnyObject, new: &mut AnyObject, part: Part, ma
             written.prepare_update(old);
             written
         }
-        other => crate::admission::written_part(old, new, other),
+        other => written_part(old, new, other),
     };
     written.set_defaults();
     new.meta_mut().managed_fields = Some(updated(ownership, old, &written, part, manager));

@@ -1,8 +1,7 @@
-//! The options of REST writes that concern fields.
+//! The options of writes that concern fields.
 
-use std::str::FromStr;
-
-use crate::ops::ApiError;
+use crate::body::FieldValidation;
+use crate::error::ApiError;
 
 /// Longest name of a field manager, as in Kubernetes.
 const MAX_MANAGER_BYTES: usize = 128;
@@ -38,47 +37,6 @@ impl FieldOptions {
             self.user_agent.chars().take_while(|c| *c != '/').filter(|c| !c.is_control()).collect();
         product.truncate(product.floor_char_boundary(MAX_MANAGER_BYTES));
         Ok(if product.is_empty() { "unknown".to_owned() } else { product })
-    }
-}
-
-/// What a write does about unknown and duplicate fields.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum FieldValidation {
-    /// Drops them silently.
-    Ignore,
-    /// Drops them with a warning.
-    #[default]
-    Warn,
-    /// Fails.
-    Strict,
-}
-
-impl FieldValidation {
-    /// The warnings about these problems of fields, or with strict validation the error.
-    pub(crate) fn judge(self, problems: Vec<String>) -> Result<Vec<String>, StrictError> {
-        match self {
-            Self::Strict if !problems.is_empty() => Err(StrictError(problems)),
-            Self::Ignore => Ok(Vec::new()),
-            _ => Ok(problems),
-        }
-    }
-}
-
-/// The unknown and duplicate fields that strict validation refuses.
-#[derive(Debug, thiserror::Error)]
-#[error("strict decoding error: {}", .0.join(", "))]
-pub(crate) struct StrictError(Vec<String>);
-
-impl FromStr for FieldValidation {
-    type Err = ApiError;
-
-    fn from_str(text: &str) -> Result<Self, ApiError> {
-        match text {
-            "Ignore" => Ok(Self::Ignore),
-            "" | "Warn" => Ok(Self::Warn),
-            "Strict" => Ok(Self::Strict),
-            _ => Err(ApiError::Unprocessable(format!("fieldValidation must be Ignore, Warn or Strict, not {text:?}"))),
-        }
     }
 }
 

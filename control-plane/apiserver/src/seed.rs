@@ -7,8 +7,8 @@ use trellis_proto::node_config::NodeConfig;
 use trellis_proto::pki;
 use trellis_store::{Command, Op, OpError, Outcome, SysWhen, When};
 
-use super::{Bootstrap, ClusterConfig, MemberRecord, VERSION, to_json};
 use crate::clock::now_millis;
+use crate::cluster_config::{Bootstrap, ClusterConfig, MemberRecord, VERSION, to_json};
 use crate::error::ApiError;
 use crate::names;
 use crate::ops::Ops;

@@ -1,6 +1,5 @@
 //! Create: generated names, and Namespaces that must be there and stay.
 
-use futures::future::BoxFuture;
 use rand::RngExt as _;
 use sha2::{Digest as _, Sha256};
 use trellis_model::k8s_openapi::jiff::Timestamp;
@@ -8,11 +7,13 @@ use trellis_model::{AnyObject, Resource};
 use trellis_store::{Key, Op, Stored, Versioned, When};
 use uuid::Uuid;
 
-use super::encode::{decode, key_of};
-use super::review::Reviewer;
-use super::{Answer, ApiError, Call, Committed, Effect, Ops, Target, WRITE_ATTEMPTS, WriteOptions, admit, now};
+use super::document::{Document, Form};
+use super::{FieldOptions, WriteRequest};
 use crate::admission::{Operation, Rejection, random_uid};
-use crate::auth::{Caller, Rule, Verb};
+use crate::auth::{Rule, Verb};
+use crate::encode::{decode, key_of};
+use crate::ops::review::Reviewer;
+use crate::ops::{Answer, ApiError, Call, Committed, Effect, Ops, Part, Target, WRITE_ATTEMPTS, now};
 
 /// Letters of generated suffixes: no vowels, so no words (Kubernetes' `rand.SafeEncodeString`).
 const SUFFIX_ALPHABET: &[u8; 27] = b"bcdfghjklmnpqrstvwxz2456789";
@@ -35,7 +36,7 @@ enum Attempt {
 
 /// Where another attempt gets the object, which admission consumes.
 pub(super) enum Source<'a> {
-    /// A REST request, whose field manager is not recorded yet.
+    /// A request whose field manager is not recorded yet.
     Body {
         manager: &'a str,
         decode: &'a (dyn Fn() -> Result<AnyObject, ApiError> + Sync),
@@ -57,112 +58,87 @@ struct Creation<'a> {
 }
 
 impl Ops {
-    /// Makes an object. `target.name` and `target.namespace` may be empty when the object says
-    /// them, or a name is to be generated.
-    ///
-    /// # Errors
-    /// [`ApiError::AlreadyExists`], [`ApiError::Invalid`] with every problem,
-    /// [`ApiError::Forbidden`], [`ApiError::NotFound`] for the Namespace.
-    pub async fn create(
-        &self,
-        caller: &Caller,
-        target: &Target,
-        json: &[u8],
-        options: &WriteOptions,
-    ) -> Result<Answer, ApiError> {
-        let (object, warnings) = admit::read_text(target, json, self.linter())?;
-        let mut answer = self.create_object(caller, target, object, options).await?;
+    pub(super) async fn create(&self, call: Call<'_>, request: WriteRequest<'_>) -> Result<Answer, ApiError> {
+        let decode = || Document::new(call.target, request, Form::Whole, Part::Main, self.linter())?.decode_body();
+        let (mut object, warnings) = decode()?;
+        let manager = request.fields.map(FieldOptions::manager).transpose()?;
+        if manager.is_none() {
+            object.meta_mut().managed_fields = None;
+        }
+        let decode_again = || decode().map(|(object, _)| object);
+        let source = manager.as_deref().map(|manager| Source::Body { manager, decode: &decode_again });
+        let mut answer = self.create_object(call, object, source).await?;
         answer.warnings.splice(..0, warnings);
         Ok(answer)
     }
 
-    /// Makes an object that is typed already.
-    ///
-    /// # Errors
-    /// Those of [`Ops::create`].
-    pub async fn create_object(
+    /// Admits and stores a new object with its `managedFields`. Without a `source`, it keeps a copy for other attempts.
+    pub(super) async fn create_object(
         &self,
-        caller: &Caller,
-        target: &Target,
+        call: Call<'_>,
         mut object: AnyObject,
-        options: &WriteOptions,
+        mut source: Option<Source<'_>>,
     ) -> Result<Answer, ApiError> {
-        object.meta_mut().managed_fields = None;
-        self.create_with_owners(caller, target, object, None, options).await
-    }
-
-    /// Like [`Ops::create_object`], but stores the object's `managedFields`.
-    pub(super) fn create_with_owners<'a>(
-        &'a self,
-        caller: &'a Caller,
-        target: &'a Target,
-        mut object: AnyObject,
-        mut source: Option<Source<'a>>,
-        options: &'a WriteOptions,
-    ) -> BoxFuture<'a, Result<Answer, ApiError>> {
-        Box::pin(async move {
-            let target = &place(&mut object, target)?;
-            let rule = self.rule(caller, Verb::Create, target)?;
-            let call = Call { caller, target, options };
-            self.require_served(target.kind).await?;
-            let has_resource_version = !matches!(object.meta().resource_version.as_deref(), None | Some("" | "0"));
-            let reviewer = Reviewer::new(self, call.attributes(Operation::Create, ""));
-            // Webhooks see the owner, who does not own the label that a Namespace gets from a generated name.
-            let records_first = reviewer.is_some() || target.kind == Resource::Namespace;
-            if let Some(Source::Body { manager, .. }) = source.take_if(|_| records_first) {
-                self.admission().default_new(&mut object, Some(manager));
+        let target = &place(&mut object, call.target)?;
+        let rule = self.rule(call.caller, Verb::Create, target)?;
+        let call = Call::new(call.caller, target, call.options);
+        self.require_served(target.kind).await?;
+        let has_resource_version = !matches!(object.meta().resource_version.as_deref(), None | Some("" | "0"));
+        let reviewer = Reviewer::new(self, call.attributes(Operation::Create, ""));
+        // Webhooks see the owner, who does not own the label that a Namespace gets from a generated name.
+        let records_first = reviewer.is_some() || target.kind == Resource::Namespace;
+        if let Some(Source::Body { manager, .. }) = source.take_if(|_| records_first) {
+            self.admission().default_new(&mut object, Some(manager));
+        }
+        if let Some(reviewer) = &reviewer {
+            match Box::pin(self.mutate_new(&call, &rule, reviewer, &object)).await {
+                Ok(mutated) => object = mutated,
+                Err(error) => return Box::pin(self.replayed_or(&call, object, error)).await,
             }
-            if let Some(reviewer) = &reviewer {
-                match Box::pin(self.mutate_new(&call, &rule, reviewer, &object)).await {
-                    Ok(mutated) => object = mutated,
-                    Err(error) => return Box::pin(self.replayed_or(&call, object, error)).await,
+        }
+        let source = source.unwrap_or_else(|| Source::Copy(object.clone()));
+        let manager = if let Source::Body { manager, .. } = source { Some(manager) } else { None };
+        let (mut name, generates_name) = (object.name().to_owned(), object.name().is_empty());
+        let mut creation = Creation {
+            call,
+            rule,
+            reviewer,
+            manager,
+            generates_name,
+            has_resource_version,
+            uid: random_uid(),
+            now: now(),
+        };
+        let (mut names_taken, mut named_for, mut fresh) = (0, None, false);
+        for _ in 0..CREATE_ATTEMPTS {
+            // The request id changes only with the name, so a client that retries finds the object it created.
+            let request_id = creation.call.request_id(names_taken)?;
+            if generates_name && named_for.replace(names_taken) != Some(names_taken) {
+                name = generate_name(&object, request_id.as_deref());
+            }
+            object.meta_mut().name = Some(name.clone());
+            match self.try_create(&mut creation, object, request_id).await {
+                Ok(Attempt::Created(answer)) => return Ok(creation.call.warned(answer)),
+                Ok(Attempt::NameTaken) if names_taken + 1 < WRITE_ATTEMPTS => names_taken += 1,
+                Ok(Attempt::NameTaken) => {
+                    let prefix = &name[..name.len() - SUFFIX_LEN];
+                    let message = format!("no free name found in {WRITE_ATTEMPTS} tries for generateName {prefix:?}");
+                    return Err(ApiError::conflict(target.kind, "", message));
+                }
+                Err(rejection) if fresh || !rejection.depends_on_store => return Err(rejection.error),
+                Ok(Attempt::Stale) | Err(_) => {
+                    self.backend().read_barrier().await?;
+                    fresh = true;
                 }
             }
-            let source = source.unwrap_or_else(|| Source::Copy(object.clone()));
-            let manager = if let Source::Body { manager, .. } = source { Some(manager) } else { None };
-            let (mut name, generates_name) = (object.name().to_owned(), object.name().is_empty());
-            let mut creation = Creation {
-                call,
-                rule,
-                reviewer,
-                manager,
-                generates_name,
-                has_resource_version,
-                uid: random_uid(),
-                now: now(),
+            object = match &source {
+                Source::Body { decode, .. } => decode()?,
+                Source::Copy(object) => object.clone(),
             };
-            let (mut names_taken, mut named_for, mut fresh) = (0, None, false);
-            for _ in 0..CREATE_ATTEMPTS {
-                // The request id changes only with the name, so a client that retries finds the object it created.
-                let request_id = creation.call.request_id(names_taken)?;
-                if generates_name && named_for.replace(names_taken) != Some(names_taken) {
-                    name = generate_name(&object, request_id.as_deref());
-                }
-                object.meta_mut().name = Some(name.clone());
-                match self.try_create(&mut creation, object, request_id).await {
-                    Ok(Attempt::Created(answer)) => return Ok(creation.call.warned(answer)),
-                    Ok(Attempt::NameTaken) if names_taken + 1 < WRITE_ATTEMPTS => names_taken += 1,
-                    Ok(Attempt::NameTaken) => {
-                        let prefix = &name[..name.len() - SUFFIX_LEN];
-                        let message =
-                            format!("no free name found in {WRITE_ATTEMPTS} tries for generateName {prefix:?}");
-                        return Err(ApiError::conflict(target.kind, "", message));
-                    }
-                    Err(rejection) if fresh || !rejection.depends_on_store => return Err(rejection.error),
-                    Ok(Attempt::Stale) | Err(_) => {
-                        self.backend().read_barrier().await?;
-                        fresh = true;
-                    }
-                }
-                object = match &source {
-                    Source::Body { decode, .. } => decode()?,
-                    Source::Copy(object) => object.clone(),
-                };
-                object.meta_mut().namespace = target.kind.namespaced().then(|| target.namespace.clone());
-            }
-            let why = "too many concurrent changes to its Namespace, quota or allocations; try again";
-            Err(ApiError::conflict(target.kind, &name, why))
-        })
+            object.meta_mut().namespace = target.kind.namespaced().then(|| target.namespace.clone());
+        }
+        let why = "too many concurrent changes to its Namespace, quota or allocations; try again";
+        Err(ApiError::conflict(target.kind, &name, why))
     }
 
     /// Runs the mutating policies and webhooks, once for all attempts.
@@ -220,7 +196,7 @@ impl Ops {
         let mut prepared = self.admission().admit_new(call.caller, object, manager, uid, now)?;
         if let Some(reviewer) = reviewer {
             // The caller's own changes were checked before webhooks added theirs.
-            self.prevent_escalation(call.caller, None, &prepared.object)?;
+            self.auth().prevent_escalation(call.caller, None, &prepared.object)?;
             Box::pin(reviewer.validate(&prepared.object, None)).await?;
         } else {
             self.allows_change(call.caller, call.target, rule, None, &prepared.object).map_err(Rejection::by_plugin)?;
@@ -229,7 +205,7 @@ impl Ops {
             let why = "resourceVersion should not be set on objects to be created";
             return Err(ApiError::BadRequest(why.into()).into());
         }
-        self.convert_for_storage(&mut prepared).await?;
+        self.context().convert_for_storage(&mut prepared).await?;
         // The answer needs no index.
         let index = std::mem::take(&mut prepared.stored.index);
         let put = Op::Put { key: key.clone(), when: When::Absent, object: Stored { index, ..prepared.stored.clone() } };
@@ -304,7 +280,7 @@ impl Ops {
 
 /// Brings the identity in the request and in the object together; the object's Namespace is
 /// `default` when neither says one.
-pub(super) fn place(object: &mut AnyObject, target: &Target) -> Result<Target, ApiError> {
+pub(in crate::ops) fn place(object: &mut AnyObject, target: &Target) -> Result<Target, ApiError> {
     let kind = target.kind;
     let meta = object.meta_mut();
     let name = agree("name", &target.name, meta.name.as_deref())?;

@@ -1,26 +1,67 @@
-//! Parsing the body of a REST write, and field validation.
+//! Parsing the body of a write, and field validation.
 
 use std::fmt;
+use std::str::FromStr;
 
 use serde::de::{DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::map::Entry;
 use serde_json::{Map, Value};
 use trellis_model::yaml;
-use trellis_store::MAX_OBJECT_BYTES;
+use trellis_store::{LimitExceeded, MAX_OBJECT_BYTES};
 
-use super::FieldValidation;
-use crate::ops::{ApiError, admit};
+use crate::error::ApiError;
 
 const WHAT: &str = "the request body";
 /// Most unknown or duplicate fields that one answer names.
-pub(super) const MAX_REPORTED_FIELDS: usize = 100;
+pub(crate) const MAX_REPORTED_FIELDS: usize = 100;
 /// Paths of duplicate fields are cut off at this length.
 const MAX_PATH_BYTES: usize = 1024;
 /// Most memory that the aliases of a YAML body may copy.
 const MAX_ALIAS_BYTES: usize = 16 << 20;
 
+/// What a write does about unknown and duplicate fields.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum FieldValidation {
+    /// Drops them silently.
+    Ignore,
+    /// Drops them with a warning.
+    #[default]
+    Warn,
+    /// Fails.
+    Strict,
+}
+
+impl FieldValidation {
+    /// The warnings about these problems of fields, or with strict validation the error.
+    pub(crate) fn judge(self, problems: Vec<String>) -> Result<Vec<String>, StrictError> {
+        match self {
+            Self::Strict if !problems.is_empty() => Err(StrictError(problems)),
+            Self::Ignore => Ok(Vec::new()),
+            _ => Ok(problems),
+        }
+    }
+}
+
+/// The unknown and duplicate fields that strict validation refuses.
+#[derive(Debug, thiserror::Error)]
+#[error("strict decoding error: {}", .0.join(", "))]
+pub(crate) struct StrictError(Vec<String>);
+
+impl FromStr for FieldValidation {
+    type Err = ApiError;
+
+    fn from_str(text: &str) -> Result<Self, ApiError> {
+        match text {
+            "Ignore" => Ok(Self::Ignore),
+            "" | "Warn" => Ok(Self::Warn),
+            "Strict" => Ok(Self::Strict),
+            _ => Err(ApiError::Unprocessable(format!("fieldValidation must be Ignore, Warn or Strict, not {text:?}"))),
+        }
+    }
+}
+
 /// A parsed request body.
-pub(super) struct Body {
+pub(crate) struct Body {
     pub value: Value,
     /// Paths of the JSON fields that occur twice. The last value counts.
     duplicates: Vec<String>,
@@ -28,11 +69,17 @@ pub(super) struct Body {
     duplicate_keys: Vec<String>,
 }
 
+impl From<Value> for Body {
+    fn from(value: Value) -> Self {
+        Self { value, duplicates: Vec::new(), duplicate_keys: Vec::new() }
+    }
+}
+
 impl Body {
     pub fn json(json: &[u8]) -> Result<Self, ApiError> {
         // Go clients escape `<`, `>` and `&` with six bytes each, so a body may be longer than what is stored of it.
         if json.len() > 2 * MAX_OBJECT_BYTES {
-            admit::fits(WHAT, json)?;
+            fits(WHAT, json)?;
         }
         let mut duplicates = Vec::new();
         let mut parser = serde_json::Deserializer::from_slice(json);
@@ -40,7 +87,7 @@ impl Body {
         let value = value.and_then(|value| parser.end().map(|()| value));
         if json.len() > MAX_OBJECT_BYTES {
             let compact = value.as_ref().map(Value::to_string);
-            admit::fits(WHAT, compact.as_ref().map_or(json, |text| text.as_bytes()))?;
+            fits(WHAT, compact.as_ref().map_or(json, |text| text.as_bytes()))?;
         }
         let value = value.map_err(|e| ApiError::BadRequest(format!("{WHAT} is not JSON: {e}")))?;
         Ok(Self { value, duplicates, duplicate_keys: Vec::new() })
@@ -54,10 +101,10 @@ impl Body {
     }
 
     fn yaml(text: &[u8]) -> Result<Self, ApiError> {
-        admit::fits(WHAT, text)?;
+        fits(WHAT, text)?;
         let text = str::from_utf8(text).map_err(not_yaml)?;
         let document = yaml::Reader::default().max_alias_bytes(MAX_ALIAS_BYTES).document(text).map_err(not_yaml)?;
-        admit::fits(WHAT, document.value.to_string().as_bytes())?;
+        fits(WHAT, document.value.to_string().as_bytes())?;
         let message = |duplicate: &yaml::DuplicateKey| {
             let line = duplicate.position.map(|(line, _)| format!("line {line}: ")).unwrap_or_default();
             let key = &duplicate.key[..duplicate.key.floor_char_boundary(MAX_PATH_BYTES)];
@@ -98,6 +145,16 @@ pub fn yaml_to_json(yaml: &[u8]) -> Result<Vec<u8>, ApiError> {
         Some(duplicate) => Err(not_yaml(duplicate)),
         None => Ok(body.value.to_string().into_bytes()),
     }
+}
+
+/// Refuses JSON that is larger than a stored object can be.
+pub(crate) fn fits(what: impl std::fmt::Display, json: &[u8]) -> Result<(), ApiError> {
+    if json.len() <= MAX_OBJECT_BYTES {
+        return Ok(());
+    }
+    let what = format!("the size of {what} in bytes");
+    let (limit, actual) = (MAX_OBJECT_BYTES as u64, json.len() as u64);
+    Err(ApiError::TooLarge(LimitExceeded { what, limit, actual }))
 }
 
 fn not_yaml(why: impl fmt::Display) -> ApiError {

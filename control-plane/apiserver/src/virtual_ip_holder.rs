@@ -10,7 +10,7 @@ use trellis_model::{Resource, Typed as _, virtual_ip};
 use crate::auth::Caller;
 use crate::encode::key_of;
 use crate::error::ApiError;
-use crate::ops::{Ops, Part, WriteOptions};
+use crate::ops::{Call, Ops, Part, WriteOptions, WriteRequest};
 use crate::target::Target;
 
 /// What a node says about one virtual IP.
@@ -49,5 +49,10 @@ pub async fn record_holder(ops: &Ops, report: HolderReport<'_>) -> Result<(), Ap
     });
     let (caller, target) =
         (Caller::System("virtual-ips"), Target::new(Resource::Service, report.namespace, report.service));
-    ops.patch(&caller, &target, Part::Status, patch.to_string().as_bytes(), &WriteOptions::default()).await.map(drop)
+    ops.write(
+        Call::new(&caller, &target, &WriteOptions::default()),
+        WriteRequest::merge_patch(Part::Status, patch.to_string().as_bytes()),
+    )
+    .await
+    .map(drop)
 }

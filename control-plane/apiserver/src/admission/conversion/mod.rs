@@ -13,10 +13,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use serde_json::Value;
 use trellis_model::{AnyObject, Resource};
 
-use crate::admission::Prepared;
+use super::{Context, Prepared};
 use crate::encode::{encode, key_of, kind_of};
 use crate::error::ApiError;
-use crate::ops::Ops;
 use cache::{Cache, CacheKey};
 use trellis_store::{Key, Versioned};
 use webhook::Converter;
@@ -61,7 +60,7 @@ fn decode(kind: Resource, value: &Value) -> Result<AnyObject, ApiError> {
     Ok(object)
 }
 
-impl Ops {
+impl Context {
     fn converter(&self, kind: Resource) -> Option<Arc<Converter>> {
         if !kind.is_custom() {
             return None;
@@ -138,7 +137,7 @@ impl Ops {
                     batch.push(index);
                 }
             }
-            let converted = converter.convert(self, values, kind.api_version()).await?;
+            let converted = converter.convert(self.admission(), values, kind.api_version()).await?;
             for (index, value) in batch.into_iter().zip(converted) {
                 let stored = &objects[index];
                 let object = encode(&decode(kind, &value)?, self.admission().sealer())?.stored;
@@ -168,7 +167,7 @@ impl Ops {
     /// A custom resource in the version of `kind`, by either strategy. Nothing is cached.
     pub(crate) async fn convert_value(&self, kind: Resource, mut value: Value) -> Result<Value, ApiError> {
         if let Some(converter) = self.converter(kind) {
-            return converter.convert_one(self, value, kind.api_version()).await;
+            return converter.convert_one(self.admission(), value, kind.api_version()).await;
         }
         value["apiVersion"] = kind.api_version().into();
         Ok(value)
@@ -188,9 +187,10 @@ impl Ops {
 
     async fn round_trip(&self, converter: &Converter, prepared: &mut Prepared) -> Result<(), ApiError> {
         let (kind, sealer) = (prepared.object.kind(), self.admission().sealer());
-        let converted = converter.convert_one(self, prepared.object.to_value(), &converter.storage_version).await?;
+        let converted =
+            converter.convert_one(self.admission(), prepared.object.to_value(), &converter.storage_version).await?;
         let stored = decode(self.kind_in(kind, &prepared.key, converter.storage_version.as_bytes())?, &converted)?;
-        let shown = converter.convert_one(self, stored.to_value(), kind.api_version()).await?;
+        let shown = converter.convert_one(self.admission(), stored.to_value(), kind.api_version()).await?;
         let shown = encode(&decode(kind, &shown)?, sealer)?;
         prepared.stored = encode(&stored, sealer)?.stored;
         (prepared.plain, prepared.plain_splice_at) = (shown.plain, shown.stored.splice_at);

@@ -4,18 +4,20 @@ use serde_json::{Value, json};
 use trellis_model::patch::{Apply, ApplyError, Manager, Ownership};
 use trellis_model::{AnyObject, Resource};
 
-use super::body::{Body, MAX_REPORTED_FIELDS};
-use super::{FieldOptions, check_revision, type_errors, type_of};
+use super::document::{type_errors, type_of};
+use super::modify::{Edit, revision_of};
+use super::update::check_revision;
+use super::{Action, WriteRequest};
 use crate::auth::Caller;
-use crate::ops::modify::{Edit, revision_of};
+use crate::body::{Body, MAX_REPORTED_FIELDS, fits};
 use crate::ops::ownership::{owners, with_schema};
-use crate::ops::{Answer, ApiError, Call, Ops, Part, Target, WRITE_ATTEMPTS, WriteOptions, admit, now, scale};
+use crate::ops::{Answer, ApiError, Call, Ops, Part, WRITE_ATTEMPTS, admit, now, scale};
 
 /// Up to this [`rough_size`], an object is not encoded to measure it. An escape makes six bytes of one.
 const SURELY_FITS_BYTES: usize = trellis_store::MAX_OBJECT_BYTES / 16;
 
 /// A checked configuration, reduced to the fields that its subresource can change.
-pub(super) struct Configuration {
+struct Configuration {
     kind: Resource,
     part: Part,
     value: Value,
@@ -27,18 +29,12 @@ pub(super) struct Configuration {
 }
 
 impl Configuration {
-    pub(super) fn new(
-        kind: Resource,
-        part: Part,
-        body: &[u8],
-        fields: &FieldOptions,
-        linter: admit::Linter,
-    ) -> Result<Self, ApiError> {
-        if fields.manager.is_empty() {
+    fn new(kind: Resource, part: Part, request: WriteRequest<'_>, linter: admit::Linter) -> Result<Self, ApiError> {
+        let Some(fields) = request.fields.filter(|fields| !fields.manager.is_empty()) else {
             return Err(ApiError::Unprocessable("fieldManager is required for server-side apply".into()));
-        }
+        };
         let manager = fields.manager()?;
-        let body = Body::json_or_yaml(body)?.object()?;
+        let body = Body::json_or_yaml(request.body)?.object()?;
         let (api_version, name) = type_of(kind, part);
         let invalid = |why: &str| {
             ApiError::BadRequest(format!("the applied configuration is not a valid {name} of {api_version}: {why}"))
@@ -66,7 +62,8 @@ impl Configuration {
             let problem = |path: &String| format!(".{path}: field not declared in schema");
             return Err(invalid(&unknown.iter().take(MAX_REPORTED_FIELDS).map(problem).collect::<Vec<_>>().join(", ")));
         }
-        Ok(Self { kind, part, value, manager, force: fields.force == Some(true), migrates: false, warnings })
+        let migrates = request.action == Action::ApplyAndMigrate(Part::Main);
+        Ok(Self { kind, part, value, manager, force: fields.force == Some(true), migrates, warnings })
     }
 
     /// The object after the apply, with its `managedFields`.
@@ -100,7 +97,7 @@ impl Configuration {
         let size = rough_size(&merged) + owned.map(|fields| rough_size(&fields.0)).sum::<usize>();
         // Other writes drop managedFields that do not fit, but the next apply depends on them.
         if size > SURELY_FITS_BYTES {
-            admit::fits("the object with its managedFields", &object.encode())?;
+            fits("the object with its managedFields", &object.encode())?;
         }
         Ok(object)
     }
@@ -167,29 +164,16 @@ impl Edit for Configuration {
 }
 
 impl Ops {
-    /// A server-side apply that also takes over the fields of client-side apply, like `kubectl apply --server-side`.
-    ///
-    /// # Errors
-    /// Those of [`Ops::patch_managed`].
-    pub async fn apply_and_migrate(
+    pub(super) async fn server_side_apply(
         &self,
-        caller: &Caller,
-        target: &Target,
+        call: Call<'_>,
+        request: WriteRequest<'_>,
         part: Part,
-        body: &[u8],
-        options: &WriteOptions,
-        fields: &FieldOptions,
     ) -> Result<Answer, ApiError> {
-        let mut config = Configuration::new(target.kind, part, body, fields, self.linter())?;
-        config.migrates = part == Part::Main;
-        self.server_side_apply(&Call { caller, target, options }, config).await
-    }
-
-    pub(super) async fn server_side_apply(&self, call: &Call<'_>, config: Configuration) -> Result<Answer, ApiError> {
-        let Call { caller, target, options } = *call;
-        let part = config.part;
+        let target = call.target;
+        let config = Configuration::new(target.kind, part, request, self.linter())?;
         for _ in 0..WRITE_ATTEMPTS {
-            match self.modify_part(call, part, &config).await {
+            match self.modify(call, part, &config).await {
                 Err(ApiError::NotFound { .. }) if part == Part::Main => {}
                 other => return other,
             }
@@ -199,7 +183,7 @@ impl Ops {
                 let why = format!("the configuration names the uid {}, but the object does not exist", object.uid());
                 return Err(ApiError::conflict(target.kind, &target.name, why));
             }
-            match self.create_with_owners(caller, target, object, None, options).await {
+            match self.create_object(call, object, None).await {
                 // Somebody else created it meanwhile.
                 Err(ApiError::AlreadyExists { .. }) => {}
                 Err(error) => return Err(error),
