@@ -373,7 +373,7 @@ impl Up {
 pub struct Bench {
     /// Run only the groups whose name contains this (repeatable): memory, idle, memory-with-pods, data-checker,
     /// data-clients, single-node, kubelet, in-use, churn, leader-memory, earlier-release, rest-api, webhook, nomad,
-    /// manifest-check, pod-creates, unary-writes, api-writes, pod-start,
+    /// everyday (or a part, such as everyday/cp), pod-turnover, manifest-check, pod-creates, unary-writes, api-writes, pod-start,
     /// pod-start-beside-podman, job-beside-podman, pod-network, vxlan-throughput, dual-stack, service-throughput,
     /// dns, service-scale, flow-recording, volume-move, volume-backup, backup, image-pull, snapshot, leader-failover,
     /// node-failover, client-failover, image-failover, disk-failover, virtual-ip-failover
@@ -385,7 +385,7 @@ pub struct Bench {
     /// Run a third of the rounds of the long groups
     #[arg(long)]
     pub quick: bool,
-    /// Stop, and report the figures so far, if a group takes longer
+    /// Stop, and report the figures so far, if a group takes longer; everyday gets three times as long
     #[arg(long, default_value_t = 900, value_name = "SECONDS")]
     pub deadline: u32,
     /// Directory with the programs to measure [default: those of this trellis-lab]

@@ -91,6 +91,25 @@ class BenchTables(unittest.TestCase):
         bench["results"].append({**bench["results"][0], "name": "REST, PSS of an idle member"})
         self.assertEqual(tables.rewrite(PAGE, bench, scale), tables.rewrite(PAGE, *reports()))
 
+    def test_an_everyday_command_has_one_line(self):
+        bench = report("everyday", tables.BENCH_OPTIONS)
+        row = {**bench["results"][0], "unit": "s", "peer": "Kubernetes"}
+        bench["results"] = [
+            {**row, "name": name, "value": ours, "peer_value": theirs, "ratio": ours / theirs}
+            for name, ours, theirs in [
+                ("cp", 1, 4),
+                ("cp, client's CPU", 0.1, 2),
+                ("cp, with kubectl", 8, 4),
+                ("cp, with kubectl, client's CPU", 2, 2),
+                ("helm", 2, 5),
+                ("helm, client's CPU", 1, 1),
+            ]
+        ]
+        page = tables.rewrite(PAGE.replace("dns", "everyday"), bench)
+        cp = "| cp | 1 s | 4 s (Kubernetes) | 0.25 | 8 s | 2 | 10%, 25%, 50% |"
+        self.assertIn(f"---|\n{cp}\n| helm | 2 s | 5 s (Kubernetes) | 0.4 |  |  | 50%, 20% |\n\n", page)
+        self.assertEqual(list(tables.chart_sections(page)["Other losses"]), ["cp, with kubectl"])
+
     def test_a_peer_that_timed_out_is_a_result(self):
         bench, scale = reports()
         scale["missing"].append({**MISSING, "peer_timed_out": True})
@@ -105,6 +124,7 @@ class BenchTables(unittest.TestCase):
             ("numbers of cores", lambda r: r["run"].update(cores=8)),
             ("did not finish", lambda r: r["run"].update(finished=False)),
             ("not at its default", lambda r: r["run"]["options"].update(quick=True, replicas=10)),
+            ("a part of a group", lambda r: r["run"]["options"].update(only=["everyday/cp"])),
             ("TRELLIS_PATIENCE was set", lambda r: r["run"].update(environment={"TRELLIS_PATIENCE": "5"})),
             ("not measured: Kubernetes", lambda r: r["missing"].append(MISSING)),
             ("nothing was measured", lambda r: r["results"].clear()),

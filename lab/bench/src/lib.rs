@@ -6,6 +6,7 @@
 #![forbid(unsafe_code)]
 
 mod api;
+mod everyday;
 mod failover;
 mod idle;
 mod images;
@@ -120,7 +121,9 @@ const GROUPS: &[Group] = &[
     ("single-node", memory::single_node),
     ("kubelet", workloads::kubelet::run),
     ("in-use", in_use::run),
+    ("everyday", everyday::run),
     ("churn", workloads::churn::run),
+    ("pod-turnover", scale::turnover::run),
     ("leader-memory", api::rest::leader_memory),
     ("earlier-release", api::releases::run),
     ("rest-api", api::rest::run),
@@ -194,9 +197,14 @@ pub fn run(exe: PathBuf, programs: &Programs, request: &Request) -> Result<()> {
     measured.and(removed).and(context).and(report.outcome())
 }
 
+/// Whether a word of `--only` selects a group, or a part of it.
+fn selects(word: &str, group: &str) -> bool {
+    group.contains(word) || (group == everyday::GROUP && everyday::has_sequence(word))
+}
+
 fn check_selection(only: &[String]) -> Result<()> {
     let names = || GROUPS.iter().map(|(name, _)| *name).chain([STARTUP]);
-    let is_unknown = |word: &&String| names().all(|name| !name.contains(word.as_str()));
+    let is_unknown = |word: &&String| names().all(|name| !selects(word, name));
     let Some(word) = only.iter().find(is_unknown) else { return Ok(()) };
     let what = format!("no group of measurements has {word:?} in its name");
     Err(Error::lacking(what, "see `trellis-lab bench --help` for the groups"))
@@ -213,9 +221,8 @@ fn measure(
     request: &Request,
 ) -> Result<()> {
     let api = Arc::new(Api::open(&lab.layout().contexts())?);
-    let named_in = |name: &str, words: &[String]| words.iter().any(|word| name.contains(word.as_str()));
-    let wanted =
-        |name: &str| (request.only.is_empty() || named_in(name, &request.only)) && !named_in(name, &request.skip);
+    let is_selected = |name: &str| request.only.is_empty() || request.only.iter().any(|word| selects(word, name));
+    let wanted = |name: &str| is_selected(name) && !request.skip.iter().any(|word| name.contains(word.as_str()));
     for &(name, group) in GROUPS.iter().filter(|(name, _)| wanted(name)) {
         progress.done(&format!("measuring {name}"));
         report.begin_group(name);
@@ -228,7 +235,11 @@ fn measure(
             let measured = group(&mut bench);
             (figures, measured)
         });
-        let deadline = request.deadline + if name == CHURN { request.churn_duration } else { Duration::ZERO };
+        let deadline = match name {
+            CHURN => request.deadline + request.churn_duration,
+            everyday::GROUP => request.deadline * 3,
+            _ => request.deadline,
+        };
         let waited = wait::until_true(name, deadline, || worker.is_finished() || interrupt::received());
         let finished = (waited.is_ok() && !interrupt::received()).then(|| worker.join());
         let Some(Ok((figures, measured))) = finished else {
@@ -310,7 +321,8 @@ mod tests {
     #[test]
     fn a_word_that_selects_no_group_is_refused() {
         let check = |words: &[&str]| super::check_selection(&words.iter().map(ToString::to_string).collect::<Vec<_>>());
-        assert!(check(&["memory", "startup"]).is_ok());
+        assert!(check(&["memory", "startup", "everyday/cp"]).is_ok());
+        assert!(check(&["everyday/nope"]).is_err());
         assert!(check(&["memory", "nope"]).is_err_and(|error| error.to_string().contains("\"nope\"")));
     }
 }

@@ -17,6 +17,9 @@ pub(super) const START_EVENTS: [(&str, &str); 3] = [
     ("Started", "Container started"),
 ];
 
+/// Of one node.
+const POD_ADDRESSES: u32 = 253;
+
 /// The progress of all nodes.
 #[derive(Debug, Default)]
 pub(super) struct Fleet(Mutex<Counts>);
@@ -128,7 +131,8 @@ pub(super) fn node(number: usize) -> Value {
 
 /// The status of a node's `index`th Pod once it runs, with the fields that a real node reports.
 pub(super) fn running_status(node: usize, index: u32) -> Value {
-    let address = Ipv4Addr::from(u32::from(Ipv4Addr::new(10, 128, 0, 2)) + ((node as u32) << 8) + index);
+    let address =
+        Ipv4Addr::from(u32::from(Ipv4Addr::new(10, 128, 0, 2)) + ((node as u32) << 8) + index % POD_ADDRESSES);
     let (host, now, id) = (node_address(node), now(), format!("{node:032x}{index:032x}"));
     let conditions = ["PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady", "PodScheduled"]
         .map(|kind| json!({"type": kind, "status": "True", "lastTransitionTime": now, "observedGeneration": 1}));

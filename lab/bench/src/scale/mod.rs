@@ -7,6 +7,7 @@ mod fleet;
 mod kubelet;
 mod node;
 mod readiness;
+pub(crate) mod turnover;
 mod workload;
 
 use std::{

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
+pub(super) const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
 const SERVICES: &str = "/api/v1/namespaces/default/services";
 const POLICIES: &str = "/apis/networking.k8s.io/v1/namespaces/default/networkpolicies";
 /// Every node receives every endpoint, so their number does not grow with the cluster.
@@ -82,7 +82,7 @@ impl Workload {
         objects
     }
 
-    fn deployment(self, app: &str, replicas: usize) -> Value {
+    pub fn deployment(self, app: &str, replicas: usize) -> Value {
         let labels = json!({"app": app});
         let container = json!({"name": "c", "image": "example.invalid/app:1",
             "resources": {"requests": {"cpu": "100m", "memory": "64Mi"}}});

@@ -67,11 +67,15 @@ pub(crate) fn run(bench: &mut Bench<'_>) -> Result<()> {
             bench.report.add(Figure::plain(format!("files of {daemon}, up to {pods} Pods"), "MB", disk));
         }
         let points: Vec<_> = samples[middle..].iter().map(|sample| (sample.pods as f64, sample.memory)).collect();
-        let growth = slope(&points).map(|megabytes_per_pod| megabytes_per_pod * 1024.0 * 1000.0);
-        let name = format!("growth of {daemon} per 1,000 Pods, second half");
-        bench.report.add(Figure::limit(name, "kB", Vec::from_iter(growth), Aim::AtMost(MAX_KILOBYTES_PER_1000_PODS)));
+        bench.report.add(growth(&format!("growth of {daemon} per 1,000 Pods, second half"), &points));
     }
     Ok(())
+}
+
+/// The growth per 1,000 Pods. Each point is a number of Pods, and the megabytes after them.
+pub(crate) fn growth(name: &str, points: &[(f64, f64)]) -> Figure {
+    let kilobytes = slope(points).map(|megabytes_per_pod| megabytes_per_pod * 1024.0 * 1000.0);
+    Figure::limit(name, "kB", Vec::from_iter(kilobytes), Aim::AtMost(MAX_KILOBYTES_PER_1000_PODS))
 }
 
 /// Returns at least one sample for each of [`DAEMONS`].

@@ -35,6 +35,7 @@ const SCRIPT_VARIABLE: &str = "TRELLIS_WITH_KUBELET";
 /// What the script runs once the node is Ready. It adds kube-proxy, because netd also implements Services.
 const COMMAND: &str = r#"
 on-node kube-proxy --kubeconfig "$KUBECONFIG" --conntrack-max-per-core 0 --oom-score-adj 0 >&2 &
+(umask 077; kubectl config view --flatten >"${0%.sock}.kubeconfig")
 printf '%s\n' "$PAUSE_IMAGE" "$PAUSE_PROGRAM" "$(command -v import-images)"
 exec kubectl proxy --unix-socket "$0" >&2
 "#;
@@ -167,6 +168,11 @@ impl Kubelet {
             pids.extend(found);
         }
         Ok(pids.iter().map(i32::to_string).collect())
+    }
+
+    /// For clients in the node's network namespace.
+    pub(crate) fn kubeconfig(&self) -> PathBuf {
+        self.socket.with_extension("kubeconfig")
     }
 
     /// A process in the node's network namespace.
