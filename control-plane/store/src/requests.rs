@@ -94,6 +94,10 @@ impl Requests {
         // As many as are remembered at once fit a number.
         let number = first.wrapping_add(order.len() as u32);
         let hashed = hash(entry.key);
+        // One more than the limit must not double the ring, all of whose pages are used in time.
+        if order.len() == MAX_REMEMBERED_REQUESTS {
+            order.reserve_exact(1);
+        }
         order.push_back(entry);
         by_key.insert_unique(hashed, number, |n| hash(order[n.wrapping_sub(*first) as usize].key));
     }
@@ -128,5 +132,21 @@ impl Requests {
 
     pub(super) fn len(&self) -> usize {
         self.order.len()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_ring_does_not_outgrow_the_limit() {
+        let mut requests = Requests::default();
+        for number in 0..MAX_REMEMBERED_REQUESTS as u64 + 10 {
+            let key = u128::from(number.wrapping_mul(0x9e37_79b9_7f4a_7c15)) << 64;
+            requests.remember(Remembered { key, at_millis: 0, revisions: Revisions::One(number) });
+            requests.forget(0);
+        }
+        assert_eq!(requests.order.capacity(), MAX_REMEMBERED_REQUESTS + 1);
     }
 }
