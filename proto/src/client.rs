@@ -38,6 +38,7 @@ mod dial;
 mod expiry;
 mod members;
 mod metrics;
+mod pool;
 mod refusal;
 mod route;
 mod watch;
@@ -51,6 +52,7 @@ use dial::{Closer, ConnectBackoff, HandshakeBackoff};
 pub use expiry::Expiring;
 pub use members::ContextEndpoints;
 pub use metrics::collect_metrics;
+pub use pool::{Lease, Pool};
 use refusal::Refusal;
 use route::Route;
 pub use watch::{Delivery, WatchMessage};
@@ -197,6 +199,12 @@ impl Connection {
     #[must_use]
     pub fn in_use(&self) -> u64 {
         self.shared.lock().generation
+    }
+
+    /// Waits until the member that `in_use` names is no longer the one in use.
+    pub async fn left(&self, in_use: u64) {
+        let mut departures = self.shared.lock().departures.subscribe();
+        while self.in_use() == in_use && departures.changed().await.is_ok() {}
     }
 
     /// Turns away from the member that was in use when `in_use` was asked; does nothing if that

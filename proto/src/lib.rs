@@ -52,6 +52,9 @@ pub const IMAGE_NAME_METADATA: &str = "trellis-image-name";
 /// The largest HTTP/2 frame on connections that carry volumes or images. Each frame costs a system call and a TCP
 /// segment, and one of the default size just exceeds a TLS record.
 pub const BULK_FRAME_BYTES: u32 = 512 << 10;
+/// The most data in one message of an exec or a port-forward. With its headers, it fits the 64 KiB that rustls sends in
+/// one system call.
+pub const STREAM_CHUNK_BYTES: usize = 60 << 10;
 
 pub mod address;
 pub mod client;

@@ -2,17 +2,20 @@
 
 mod tcp;
 
+use std::convert::Infallible;
 use std::path::PathBuf;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Status, Streaming};
 use trellis_client::k8s_openapi::api::core::v1::{Pod, Service};
 use trellis_client::k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use trellis_client::object::{Named, Parts, items, text};
+use trellis_proto::STREAM_CHUNK_BYTES;
 use trellis_proto::api::{EventType, PortForwardData, PortForwardStart, pods_client::PodsClient};
-use trellis_proto::client::Connection;
+use trellis_proto::client::{Connection, Lease, Pool};
 
 use super::until::{self, Seen};
 use super::{pod_of, typed};
@@ -32,7 +35,6 @@ pub(crate) const EXAMPLES: &str = "Examples:
 
 /// Messages of one connection on their way, in each direction.
 const QUEUE: usize = 16;
-const CHUNK_BYTES: usize = 64 * 1024;
 /// Connections at a time; more wait in the listener's backlog.
 const CONNECTIONS: usize = 256;
 
@@ -60,6 +62,46 @@ enum Listener {
     Tcp(TcpListener),
     Unix(socket::UnixListener),
 }
+
+/// Gives each local connection one of its own to a member, so that a slow reader holds up no other.
+#[derive(Clone)]
+struct Upstream {
+    /// It notices at once that its member is silent. The others would notice late, so they follow it.
+    session: Connection,
+    /// By [`Connection::in_use`] of the session.
+    pool: Pool<u64, Connection>,
+}
+
+impl Upstream {
+    fn new(session: Connection) -> Self {
+        Self { session, pool: Pool::default() }
+    }
+
+    fn lease(&self, member: u64) -> Lease<u64, Connection> {
+        let Ok(lease) = self.pool.lease(member, || Ok::<_, Infallible>(self.session.for_bulk()));
+        lease
+    }
+
+    /// Nothing of the local connection has been sent yet, so another member may be asked.
+    async fn open(&self, start: &PortForwardStart) -> Result<(Lease<u64, Connection>, Call), Status> {
+        let member = self.session.in_use();
+        let lease = self.lease(member);
+        let opened = tokio::select! {
+            biased;
+            opened = open(lease.connection(), start) => Some(opened),
+            () = self.session.left(member) => None,
+        };
+        if let Some(opened) = opened {
+            return Ok((lease, opened?));
+        }
+        let lease = self.lease(self.session.in_use());
+        let call = open(lease.connection(), start).await?;
+        Ok((lease, call))
+    }
+}
+
+/// What goes to the Pod, and what comes from it.
+type Call = (mpsc::Sender<PortForwardData>, Streaming<PortForwardData>);
 
 /// Listens and forwards until it is interrupted.
 pub(crate) async fn run(session: Session, args: Args) -> Result<(), CliError> {
@@ -94,8 +136,10 @@ pub(crate) async fn run(session: Session, args: Args) -> Result<(), CliError> {
     output::print(&announcement)?;
     let permits = std::sync::Arc::new(tokio::sync::Semaphore::new(CONNECTIONS));
     let mut tasks = tokio::task::JoinSet::new();
+    let upstream = Upstream::new(session.conn()?.clone());
+    platform::retain_freed_buffers();
     for (listener, start) in listeners {
-        tasks.spawn(accept(listener, session.conn()?.clone(), start, permits.clone()));
+        tasks.spawn(accept(listener, upstream.clone(), start, permits.clone()));
     }
     let stop = platform::stop_requested().map_err(CliError::local)?;
     let ended = tokio::select! {
@@ -215,11 +259,9 @@ async fn listen(args: &Args, port: u16) -> Result<Vec<(Listener, String)>, CliEr
     Ok(out)
 }
 
-/// Each local connection has one of its own to the member: one whose reader is slow holds up no other. It would notice
-/// late that its member is silent: the session's own does at once, and each begins where that is.
 async fn accept(
     listener: Listener,
-    session: Connection,
+    upstream: Upstream,
     start: PortForwardStart,
     permits: std::sync::Arc<tokio::sync::Semaphore>,
 ) -> Result<(), CliError> {
@@ -232,48 +274,51 @@ async fn accept(
                 let (stream, _) = l.accept().await.map_err(bad)?;
                 // Interactive traffic must not wait for full packets.
                 let _ = stream.set_nodelay(true);
-                tokio::spawn(serve(stream, session.for_bulk(), start, permit));
+                tokio::spawn(serve(stream, upstream.clone(), start, permit));
             }
             Listener::Unix(l) => {
                 let (stream, _) = l.accept().await.map_err(bad)?;
-                tokio::spawn(serve(stream, session.for_bulk(), start, permit));
+                tokio::spawn(serve(stream, upstream.clone(), start, permit));
             }
         }
     }
 }
 
-async fn serve<S>(stream: S, conn: Connection, start: PortForwardStart, _permit: OwnedSemaphorePermit)
+async fn serve<S>(stream: S, upstream: Upstream, start: PortForwardStart, _permit: OwnedSemaphorePermit)
 where
     S: AsyncRead + AsyncWrite + Send + 'static,
 {
-    if let Err(e) = carry(stream, &conn, start).await {
+    if let Err(e) = carry(stream, &upstream, &start).await {
         eprintln!("{e}");
     }
 }
 
-/// Carries one connection: each direction ends by itself, as TCP's do.
-async fn carry<S>(stream: S, conn: &Connection, start: PortForwardStart) -> Result<(), CliError>
-where
-    S: AsyncRead + AsyncWrite + Send + 'static,
-{
-    let (mut reader, mut writer) = tokio::io::split(stream);
-    // Nothing of the connection has been sent yet: another member may be asked.
+async fn open(conn: &Connection, start: &PortForwardStart) -> Result<Call, Status> {
     let opened = conn.call(|c| {
         let first = PortForwardData { start: Some(start.clone()), ..Default::default() };
         async move {
             let (tx, rx) = mpsc::channel(QUEUE);
-            let gone = |_| tonic::Status::cancelled("the request was dropped");
+            let gone = |_| Status::cancelled("the request was dropped");
             tx.send(first).await.map_err(gone)?;
             let replies = PodsClient::new(c).port_forward(ReceiverStream::new(rx)).await?;
             Ok((tx, replies.into_inner()))
         }
     });
-    let (tx, mut replies) = opened.await?;
+    opened.await
+}
+
+/// Carries one connection: each direction ends by itself, as TCP's do.
+async fn carry<S>(stream: S, upstream: &Upstream, start: &PortForwardStart) -> Result<(), CliError>
+where
+    S: AsyncRead + AsyncWrite + Send + 'static,
+{
+    let (mut reader, mut writer) = tokio::io::split(stream);
+    let (lease, (tx, mut replies)) = upstream.open(start).await?;
     let up = tokio::spawn(async move {
-        let mut buffer = vec![0; CHUNK_BYTES];
         loop {
-            let n = reader.read(&mut buffer).await.unwrap_or(0);
-            let message = PortForwardData { start: None, data: buffer[..n].to_vec().into(), eof: n == 0 };
+            let mut buffer: Vec<u8> = Vec::with_capacity(STREAM_CHUNK_BYTES);
+            let n = reader.read_buf(&mut buffer).await.unwrap_or(0);
+            let message = PortForwardData { start: None, data: buffer.into(), eof: n == 0 };
             if tx.send(message).await.is_err() || n == 0 {
                 // The sender must live until the other direction ends: dropping it ends the call.
                 return tx;
@@ -290,6 +335,7 @@ where
                 let _ = writer.shutdown().await;
             }
         }
+        lease.allow_reuse();
         Ok::<(), CliError>(())
     };
     let result = down.await;
@@ -306,17 +352,30 @@ mod tests {
     use trellis_proto::pki::CertificateAuthority;
     use trellis_proto::tls::{ClientTls, Credentials, install_crypto};
 
-    #[test]
-    fn each_connection_has_one_of_its_own_to_the_member() {
+    #[tokio::test]
+    async fn each_connection_has_one_of_its_own_to_the_sessions_member() {
         install_crypto();
         let ca = CertificateAuthority::create("c").unwrap();
         let keys = ca.issue(&Identity::Admin("a".into())).unwrap();
         let credentials = Credentials::from_pem(ca.certificate_pem(), &keys.pem, &keys.key_pem).unwrap();
         let endpoints = vec!["unix:///a".to_owned(), "unix:///b".to_owned()];
         let session = Connection::new(endpoints, ClientTls::to_member(&credentials).unwrap());
-        let first = session.for_bulk();
-        first.next_endpoint();
-        assert_eq!((first.in_use(), session.in_use(), session.for_bulk().in_use()), (1, 0, 0));
+        let upstream = Upstream::new(session.clone());
+        let lease = || upstream.lease(session.in_use());
+        let first = lease();
+        // This marks the connection.
+        first.connection().next_endpoint();
+        assert_eq!((first.connection().in_use(), session.in_use(), lease().connection().in_use()), (1, 0, 0));
+        first.allow_reuse();
+        drop(first);
+
+        let second = lease();
+        assert_eq!(second.connection().in_use(), 1, "the idle connection is reused");
+        second.allow_reuse();
+        drop(second);
+        session.next_endpoint();
+        session.left(0).await;
+        assert_eq!(lease().connection().in_use(), 0, "but not after the session has left its member");
     }
 
     #[test]

@@ -19,10 +19,10 @@ use tonic::{Request, Response, Status, Streaming};
 use trellis_proto::api::exec_input::Input;
 use trellis_proto::api::exec_output::Output;
 use trellis_proto::api::pods_server::{Pods, PodsServer};
-use trellis_proto::api::{ExecInput, ExecOutput, LogChunk, LogsRequest, PortForwardData};
+use trellis_proto::api::{ExecInput, ExecOutput, LogChunk, LogsRequest, PortForwardData, PortForwardStart};
 use trellis_proto::identity::Identity;
 use trellis_proto::ports;
-use trellis_proto::server::{Listen, listen};
+use trellis_proto::server::{Listen, listen, peer};
 use trellis_proto::tls::{ClientAuth, server_config};
 
 use crate::bed::{Bed, LOCALHOST, credentials};
@@ -37,6 +37,8 @@ const CLOSE: u8 = 8;
 const PING: u8 = 9;
 /// The payload of a normal close.
 const NORMAL: &[u8] = &1000_u16.to_be_bytes();
+/// The mock agent answers on this port with the address of the member's connection, and leaves the call open.
+const WHO_CALLS: u32 = 2;
 const DEADLINE: Duration = Duration::from_secs(60);
 
 type Answer<T> = Result<Response<BoxStream<'static, Result<T, Status>>>, Status>;
@@ -94,10 +96,15 @@ impl Pods for Agent {
     }
 
     async fn port_forward(&self, request: Request<Streaming<PortForwardData>>) -> Answer<PortForwardData> {
+        let address = peer(&request).unwrap().address.clone();
         let mut input = request.into_inner();
         let port = input.message().await?.unwrap().start.unwrap().port;
         if port == 1 {
             return Err(Status::failed_precondition("connection refused"));
+        }
+        if port == WHO_CALLS {
+            let answer = PortForwardData { start: None, data: address.into(), eof: true };
+            return Ok(Response::new(stream::iter([Ok(answer)]).chain(stream::pending()).boxed()));
         }
         let (from, mut to) = TcpStream::connect((LOCALHOST, u16::try_from(port).unwrap())).await?.into_split();
         tokio::spawn(async move {
@@ -287,6 +294,32 @@ async fn ports_named_in_the_url_are_forwarded() {
     socket.expect(2, b"hello").await;
     socket.send(255, &[2]).await;
     assert_eq!(socket.receive().await, None);
+}
+
+#[tokio::test]
+async fn a_port_forward_reuses_a_connection_to_the_agent_only_after_its_last_stream() {
+    let (bed, _rest, _) = start().await;
+    let admin = bed.admin();
+    let forward = async || {
+        let start = PortForwardStart { namespace: "default".into(), pod: "p".into(), port: WHO_CALLS };
+        let first = PortForwardData { start: Some(start), ..PortForwardData::default() };
+        let mut output = admin.pods().port_forward(stream::iter([first])).await.unwrap().into_inner();
+        let address = output.message().await.unwrap().unwrap().data;
+        (address, output)
+    };
+    let (in_use, _open) = forward().await;
+    let reused = async {
+        let mut seen = Vec::new();
+        loop {
+            let (address, _) = forward().await;
+            assert_ne!(address, in_use);
+            if seen.contains(&address) {
+                return;
+            }
+            seen.push(address);
+        }
+    };
+    tokio::time::timeout(DEADLINE, reused).await.unwrap();
 }
 
 #[tokio::test]

@@ -203,8 +203,7 @@ where
     }
 
     async fn reopen_after_leaving(&mut self, member: u64) -> Opened<S> {
-        let mut departures = self.connection.shared.lock().departures.subscribe();
-        while self.connection.in_use() == member && departures.changed().await.is_ok() {}
+        self.connection.left(member).await;
         sleep(self.timing.linger).await;
         match self.open().await {
             Ok(stream) => stream,

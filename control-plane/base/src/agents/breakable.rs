@@ -10,6 +10,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tower::Service;
 
+use super::AgentLease;
 use super::answers::AgentChannel;
 
 /// The way to an agent for one call.
@@ -17,13 +18,23 @@ use super::answers::AgentChannel;
 pub struct Breakable {
     channel: AgentChannel,
     gone: CancellationToken,
+    lease: Option<AgentLease>,
+}
+
+impl Breakable {
+    /// Keeps `lease` until the call has stopped sending. Input that a Pod does not read blocks the connection, also after
+    /// the guard is dropped.
+    #[must_use]
+    pub fn holding(self, lease: &AgentLease) -> Self {
+        Self { lease: Some(lease.clone()), ..self }
+    }
 }
 
 /// The way to an agent, which breaks when the guard is dropped: keep it with the answers.
 pub fn breakable(channel: AgentChannel) -> (Breakable, DropGuard) {
     let gone = CancellationToken::new();
     let guard = gone.clone().drop_guard();
-    (Breakable { channel, gone }, guard)
+    (Breakable { channel, gone, lease: None }, guard)
 }
 
 impl Service<http::Request<Body>> for Breakable {
@@ -37,7 +48,8 @@ impl Service<http::Request<Body>> for Breakable {
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let gone = Box::pin(self.gone.clone().cancelled_owned());
-        self.channel.call(request.map(|inner| Body::new(Sending { inner, gone })))
+        let lease = self.lease.clone();
+        self.channel.call(request.map(|inner| Body::new(Sending { inner, gone, _lease: lease })))
     }
 }
 
@@ -45,6 +57,7 @@ impl Service<http::Request<Body>> for Breakable {
 struct Sending {
     inner: Body,
     gone: Pin<Box<WaitForCancellationFutureOwned>>,
+    _lease: Option<AgentLease>,
 }
 
 impl http_body::Body for Sending {

@@ -30,6 +30,12 @@ const MAX_CHANNELS: usize = 256;
 /// A cached channel, and the address it leads to.
 type Channels = Mutex<HashMap<String, (SocketAddr, AgentChannel)>>;
 
+/// A Node's name, and its agent's address.
+type Peer = (String, SocketAddr);
+
+/// The connection of one port-forward, shared by its two directions.
+pub type AgentLease = Arc<client::Lease<Peer, AgentChannel>>;
+
 /// How to make a channel.
 pub type Dial = fn(&str, &ClientTls) -> Result<Channel, tonic::Status>;
 
@@ -39,6 +45,7 @@ pub struct Agents {
     ops: Ops,
     credentials: Arc<Credentials>,
     channels: Arc<Channels>,
+    pool: client::Pool<Peer, AgentChannel>,
 }
 
 impl std::fmt::Debug for Agents {
@@ -61,7 +68,7 @@ pub struct PodAgent {
 impl Agents {
     /// Finds Pods and Nodes through `ops`.
     pub fn new(ops: Ops, credentials: Arc<Credentials>) -> Self {
-        Self { ops, credentials, channels: Arc::default() }
+        Self { ops, credentials, channels: Arc::default(), pool: client::Pool::default() }
     }
 
     pub fn ops(&self) -> &Ops {
@@ -81,6 +88,17 @@ impl Agents {
     pub async fn of_pod(&self, namespace: &str, name: &str, dial: Dial) -> Result<PodAgent, ApiError> {
         let (node, pod) = self.locate(namespace, name).await?;
         Ok(PodAgent { channel: self.dial(&node, self.address(&node)?, dial)?, node, pod })
+    }
+
+    /// Like [`Agents::of_pod`] with `client::bulk_channel`, but the connection may be one that an earlier stream has left.
+    ///
+    /// # Errors
+    /// Those of [`Agents::of_pod`].
+    pub async fn of_pod_pooled(&self, namespace: &str, name: &str) -> Result<(PodAgent, AgentLease), ApiError> {
+        let (node, pod) = self.locate(namespace, name).await?;
+        let address = self.address(&node)?;
+        let lease = self.pool.lease((node.clone(), address), || self.dial(&node, address, client::bulk_channel))?;
+        Ok((PodAgent { channel: lease.connection().clone(), node, pod }, Arc::new(lease)))
     }
 
     /// The agent of a Pod's node, on the shared connection for short calls.

@@ -12,9 +12,9 @@ use tonic::Streaming;
 use tonic::metadata::MetadataValue;
 use trellis_proto::api::pods_client::PodsClient;
 use trellis_proto::api::{ExecInput, ExecOutput, PortForwardData, PortForwardStart};
-use trellis_proto::{client, ports};
+use trellis_proto::ports;
 
-use super::{AgentError, Agents, PodAgent, breakable};
+use super::{AgentError, AgentLease, Agents, PodAgent, breakable};
 
 type Result<T> = std::result::Result<T, AgentError>;
 
@@ -61,6 +61,22 @@ impl<T> Call<T> {
     }
 }
 
+/// A [`Call`] that carries a TCP connection to a Pod.
+pub struct PortCall {
+    call: Call<PortForwardData>,
+    lease: AgentLease,
+}
+
+impl PortCall {
+    pub async fn message(&mut self) -> Result<Option<PortForwardData>> {
+        let message = self.call.message().await?;
+        if message.as_ref().is_some_and(|message| message.eof) {
+            self.lease.allow_reuse();
+        }
+        Ok(message)
+    }
+}
+
 /// Which process a stream connects to: a new one, or the container's own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Process {
@@ -95,8 +111,8 @@ pub async fn connect(
     agents: &Agents,
     port: Port,
     input: impl Stream<Item = Input> + Send + 'static,
-) -> Result<Call<PortForwardData>> {
-    let agent = agents.of_pod(&port.namespace, &port.pod, client::bulk_channel).await?;
+) -> Result<PortCall> {
+    let (agent, lease) = agents.of_pod_pooled(&port.namespace, &port.pod).await?;
     let start = PortForwardStart { namespace: port.namespace, pod: port.pod, port: port.number.into() };
     let first = PortForwardData { start: Some(start), ..PortForwardData::default() };
     let rest = input.map(|input| match input {
@@ -108,7 +124,7 @@ pub async fn connect(
         request.metadata_mut().insert(ports::POD_ADDRESS_ONLY, MetadataValue::from_static("true"));
     }
     let (channel, guard) = breakable(agent.channel);
-    let response = PodsClient::new(channel).port_forward(request).await;
+    let response = PodsClient::new(channel.holding(&lease)).port_forward(request).await;
     let output = response.map_err(|status| AgentError::of_newer_call(&agent.node, status))?.into_inner();
-    Ok(Call { node: agent.node, output, _guard: guard })
+    Ok(PortCall { call: Call { node: agent.node, output, _guard: guard }, lease })
 }

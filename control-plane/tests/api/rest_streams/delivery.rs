@@ -1,6 +1,6 @@
 //! A command gets the input that its client sent before it left, or the client gets an error.
 
-use trellis_proto::api::{ExecStart, PortForwardStart};
+use trellis_proto::api::ExecStart;
 
 use super::*;
 

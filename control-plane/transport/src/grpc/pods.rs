@@ -204,13 +204,17 @@ impl Pods for PodsService {
         self.authorize(&caller, "portforward", &start.namespace, &start.pod).await?;
         let options = json!({"apiVersion": "v1", "kind": "PodPortForwardOptions", "ports": [start.port]});
         self.admit(&caller, "portforward", Target::new(Resource::Pod, &*start.namespace, &*start.pod), options).await?;
-        let agent = self.agents.of_pod(&start.namespace, &start.pod, client::bulk_channel).await.map_err(status)?;
+        let (agent, lease) = self.agents.of_pod_pooled(&start.namespace, &start.pod).await.map_err(status)?;
         let (channel, guard) = proxy::breakable(agent.channel);
         let (report, mut input_errors) = mpsc::channel(1);
         let input = input.inspect_err(move |error| drop(report.try_send(oversize::named(error.clone()))));
-        let answer = PodsClient::new(channel).port_forward(proxy::messages(first, input)).await;
+        let answer = PodsClient::new(channel.holding(&lease)).port_forward(proxy::messages(first, input)).await;
         let from = answer.map_err(|e| explain(&agent.node, e))?.into_inner();
-        let mut output = pass(agent.node, from, (permit, guard));
+        let mut output = pass(agent.node, from, (permit, guard)).inspect_ok(move |message| {
+            if message.eof {
+                lease.allow_reuse();
+            }
+        });
         Ok(Response::new(Box::pin(stream::poll_fn(move |cx| match input_errors.poll_recv(cx) {
             Poll::Ready(Some(error)) => Poll::Ready(Some(Err(error))),
             _ => output.poll_next_unpin(cx),

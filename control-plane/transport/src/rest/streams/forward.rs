@@ -8,8 +8,7 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use tokio::sync::mpsc;
 use trellis_apiserver::auth::Caller;
-use trellis_base::agents::streams::{self, Call, Port};
-use trellis_proto::api::PortForwardData;
+use trellis_base::agents::streams::{self, Port, PortCall};
 use trellis_proto::client;
 
 use super::channel::{self, Address, Input, Reader, Writer};
@@ -130,7 +129,7 @@ impl Session {
 
     /// Connects, and copies to the client until the Pod has ended its direction. Each connection counts as one of the
     /// caller's streams, as it does over gRPC.
-    async fn download(&self, number: u16, input: Reader, output: &Writer) -> Result<(Call<PortForwardData>, Permit)> {
+    async fn download(&self, number: u16, input: Reader, output: &Writer) -> Result<(PortCall, Permit)> {
         let permit = self.state.limits.request(self.caller.clone(), true)?;
         let port = Port { namespace: self.namespace.clone(), pod: self.pod.clone(), number, loopback: true };
         let mut call = streams::connect(&self.state.agents, port, input).await?;
