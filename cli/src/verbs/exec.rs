@@ -6,6 +6,7 @@ use futures::StreamExt as _;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use trellis_client::{k8s_openapi::api::core::v1::Pod, object::Named};
+use trellis_proto::STREAM_CHUNK_BYTES;
 use trellis_proto::api::{ExecInput, ExecStart, exec_input::Input as Sent, exec_output::Output};
 
 use super::{container, pod_of};
@@ -22,9 +23,7 @@ pub(crate) const EXAMPLES: &str = "Examples:
   tar c src | trellis exec -i web-1 -c app -- tar x -C /srv";
 
 /// Messages on their way to the server; stdin is not read faster than it is sent.
-const QUEUE: usize = 16;
-/// Bytes of stdin in one message.
-const CHUNK_BYTES: usize = 32 * 1024;
+const QUEUE: usize = 8;
 
 /// Arguments of `exec`.
 #[derive(clap::Args, Debug)]
@@ -122,6 +121,7 @@ pub(crate) async fn converse(
     input: Option<Input>,
     output: &mut dyn FnMut(&[u8]) -> Result<(), CliError>,
 ) -> Result<i32, CliError> {
+    crate::platform::retain_freed_buffers();
     let (tty, attaches) = (start.tty, start.command.is_empty());
     let (tx, rx) = mpsc::channel(QUEUE);
     let message = |i: Sent| ExecInput { input: Some(i) };
@@ -168,7 +168,7 @@ fn interrupted(status: tonic::Status) -> CliError {
 /// Reads on a thread of its own: a read of stdin cannot be cancelled, and the process must end
 /// without it.
 fn pump(mut from: Input, tty: bool, tx: &mpsc::Sender<ExecInput>) {
-    let mut buffer = vec![0; CHUNK_BYTES];
+    let mut buffer = vec![0; STREAM_CHUNK_BYTES];
     loop {
         let input = match from.read(&mut buffer) {
             Err(e) if e.kind() == std::io::ErrorKind::Interrupted => continue,

@@ -9,7 +9,12 @@ use crate::{
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
 use rustix::termios::Winsize;
-use std::{io, os::fd::OwnedFd, sync::Arc, time::Duration};
+use std::{
+    io,
+    os::fd::{AsFd, OwnedFd},
+    sync::Arc,
+    time::Duration,
+};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, Interest, unix::AsyncFd},
     net::unix::pipe,
@@ -18,10 +23,18 @@ use tokio::{
     time::Instant,
 };
 use tonic::{Status, Streaming};
+use trellis_proto::STREAM_CHUNK_BYTES;
 use trellis_proto::api::{ExecInput, ExecOutput, ExecStart, TerminalSize, exec_input::Input, exec_output::Output};
 use trellis_shim_protocol::Exec;
 
-const CHUNK_BYTES: usize = 32 * 1024;
+/// Bytes of one read from a terminal.
+const TERMINAL_CHUNK_BYTES: usize = 32 * 1024;
+/// The size of a pipe that has carried a whole chunk, so that the process and the agent wake each other less often.
+const BULK_PIPE_BYTES: usize = 256 * 1024;
+/// See [`Batching`].
+const SMALL_READ_BYTES: usize = 1024;
+const SMALL_READS_BEFORE_BATCHING: usize = 16;
+const BATCH_PAUSE: Duration = Duration::from_millis(1);
 /// How long the client has to say what it wants.
 const START_WITHIN: Duration = Duration::from_secs(10);
 /// After a process has exited, its children may hold its output open and write for ever. The output then ends after
@@ -186,9 +199,10 @@ async fn pipes(session: Session, exec: Exec, start: &ExecStart, input: Streaming
     let stdin = in_write.map(|fd| nonblocking(fd).and_then(|fd| pipe::Sender::from_owned_fd(fd).map_err(refused)));
     let stdin = stdin.transpose()?;
     let exec_id = session.shim.exec(exec, stdio).await.map_err(refused)?;
+    let batching = Batching::of(start);
     let outputs = vec![
-        tokio::spawn(copy_out(stdout, session.tx.clone(), Output::Stdout, Drain::new(&session.ended))),
-        tokio::spawn(copy_out(stderr, session.tx.clone(), Output::Stderr, Drain::new(&session.ended))),
+        tokio::spawn(copy_out(stdout, session.tx.clone(), Output::Stdout, Drain::new(&session.ended), batching)),
+        tokio::spawn(copy_out(stderr, session.tx.clone(), Output::Stderr, Drain::new(&session.ended), batching)),
     ];
     let feed = tokio::spawn(copy_in(stdin, input, session.tx.clone()));
     tokio::spawn(session.supervise(exec_id, feed, outputs));
@@ -206,10 +220,69 @@ pub(super) fn receiver(fd: OwnedFd) -> Result<pipe::Receiver, Status> {
     pipe::Receiver::from_owned_fd(nonblocking(fd)?).map_err(refused)
 }
 
-async fn copy_out(mut from: pipe::Receiver, tx: Tx, wrap: fn(Bytes) -> Output, mut drain: Drain) {
-    let mut buffer = vec![0; CHUNK_BYTES];
-    while let Some(n) = drain.next(from.read(&mut buffer)).await {
-        send_or_discard(&tx, wrap(Bytes::copy_from_slice(&buffer[..n]))).await;
+/// Decides when output may collect in its pipe. A program that writes many small pieces, as `tar` does for small files,
+/// would otherwise cost the agent, the member and the client a message for each.
+#[derive(Clone, Copy)]
+enum Batching {
+    /// The client may be waiting for an answer to its input.
+    Never,
+    /// After this many more small reads, so that a short command ends without delay.
+    After(usize),
+}
+
+impl Batching {
+    fn of(start: &ExecStart) -> Self {
+        if start.stdin { Self::Never } else { Self::After(SMALL_READS_BEFORE_BATCHING) }
+    }
+
+    fn pauses_after(&mut self, read_bytes: usize) -> bool {
+        match self {
+            Self::After(left) if read_bytes <= SMALL_READ_BYTES => {
+                let pauses = *left == 0;
+                *left = left.saturating_sub(1);
+                pauses
+            }
+            _ => false,
+        }
+    }
+}
+
+/// Enlarges a pipe once, and only for bulk data: all of root's pipes, those of containers too, share one quota.
+#[derive(Default)]
+struct PipeGrowth {
+    is_done: bool,
+}
+
+impl PipeGrowth {
+    fn carries(&mut self, pipe: &impl AsFd, bytes: usize) {
+        if !self.is_done && bytes >= STREAM_CHUNK_BYTES {
+            self.is_done = true;
+            // A small pipe is only slower. The process may have chosen a larger one.
+            if rustix::pipe::fcntl_getpipe_size(pipe).is_ok_and(|size| size < BULK_PIPE_BYTES) {
+                let _ = rustix::pipe::fcntl_setpipe_size(pipe, BULK_PIPE_BYTES);
+            }
+        }
+    }
+}
+
+async fn copy_out(
+    mut from: pipe::Receiver,
+    tx: Tx,
+    wrap: fn(Bytes) -> Output,
+    mut drain: Drain,
+    mut batching: Batching,
+) {
+    let mut growth = PipeGrowth::default();
+    loop {
+        let mut buffer: Vec<u8> = Vec::with_capacity(STREAM_CHUNK_BYTES);
+        let Some(n) = drain.next(from.read_buf(&mut buffer)).await else { return };
+        growth.carries(&from, n);
+        send_or_discard(&tx, wrap(buffer.into())).await;
+        // A pause would not count against the drain's time.
+        let has_ended = *drain.ended.borrow();
+        if batching.pauses_after(n) && !has_ended {
+            tokio::time::sleep(BATCH_PAUSE).await;
+        }
     }
 }
 
@@ -232,12 +305,13 @@ async fn copy_in(
     mut input: impl Stream<Item = Result<ExecInput, Status>> + Unpin,
     tx: Tx,
 ) {
+    let mut growth = PipeGrowth::default();
     while let Some(message) = next_input(&mut input, &tx).await {
         match message {
             Input::Stdin(data) => {
-                if let Some(pipe) = &mut to
-                    && pipe.write_all(&data).await.is_err()
-                {
+                let Some(pipe) = &mut to else { continue };
+                growth.carries(pipe, data.len());
+                if pipe.write_all(&data).await.is_err() {
                     to = None;
                 }
             }
@@ -253,7 +327,7 @@ async fn terminal(session: Session, exec: Exec, input: Streaming<ExecInput>) -> 
     let (reader, out, mut drain) = (Arc::clone(&master), session.tx.clone(), Drain::new(&session.ended));
     drain.idle = TERMINAL_DRAIN_IDLE;
     let read = tokio::spawn(async move {
-        let mut buffer = vec![0; CHUNK_BYTES];
+        let mut buffer = vec![0; TERMINAL_CHUNK_BYTES];
         // EIO is a terminal's end of file.
         while let Some(n) = drain
             .next(reader.async_io(Interest::READABLE, |fd| rustix::io::read(fd, &mut buffer[..]).map_err(Into::into)))
@@ -332,7 +406,7 @@ mod tests {
         let (ended, _) = watch::channel(true);
         let (tx, mut rx) = tokio::sync::mpsc::channel(1);
         let from = receiver(from.into()).unwrap();
-        let copied = tokio::spawn(copy_out(from, tx, Output::Stdout, Drain::new(&ended)));
+        let copied = tokio::spawn(copy_out(from, tx, Output::Stdout, Drain::new(&ended), Batching::After(0)));
         let mut bytes = 0;
         loop {
             tokio::time::sleep(slow).await;
@@ -370,6 +444,29 @@ mod tests {
         assert_eq!(rx.recv().await.unwrap().unwrap(), ExecOutput::default());
     }
 
+    #[test]
+    fn only_many_small_reads_of_a_command_without_input_are_batched() {
+        let pauses = |stdin, read_bytes| {
+            let mut batching = Batching::of(&ExecStart { stdin, ..ExecStart::default() });
+            (0..SMALL_READS_BEFORE_BATCHING + 2).filter(|_| batching.pauses_after(read_bytes)).count()
+        };
+        assert_eq!(pauses(false, 512), 2);
+        assert_eq!(pauses(false, 4096), 0);
+        assert_eq!(pauses(true, 512), 0);
+    }
+
+    #[test]
+    fn a_pipe_grows_only_for_bulk_data() {
+        let (pipe, _writer) = std::io::pipe().unwrap();
+        let size = || rustix::pipe::fcntl_getpipe_size(&pipe).unwrap();
+        let before = size();
+        let mut growth = PipeGrowth::default();
+        growth.carries(&pipe, STREAM_CHUNK_BYTES - 1);
+        assert_eq!(size(), before);
+        growth.carries(&pipe, STREAM_CHUNK_BYTES);
+        assert!(size() >= BULK_PIPE_BYTES);
+    }
+
     #[tokio::test]
     async fn a_child_may_write_after_a_pause() {
         let (from, mut to) = std::io::pipe().unwrap();
@@ -390,6 +487,6 @@ mod tests {
         to.write_all(b"x").unwrap();
         std::thread::spawn(move || while to.write_all(&[b'x'; 4096]).is_ok() {});
         let bytes = tokio::time::timeout(limit, all(from, Duration::ZERO)).await.expect("an end");
-        assert!((1..DRAIN_BYTES + CHUNK_BYTES).contains(&bytes), "{bytes}");
+        assert!((1..DRAIN_BYTES + STREAM_CHUNK_BYTES).contains(&bytes), "{bytes}");
     }
 }

@@ -14,10 +14,9 @@ use tokio::{
     sync::mpsc::Sender,
 };
 use tonic::{Status, Streaming};
-use trellis_proto::api::PortForwardData;
+use trellis_proto::{STREAM_CHUNK_BYTES, api::PortForwardData};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-const CHUNK_BYTES: usize = 32 * 1024;
 /// How long the client has to say which port it wants.
 const START_WITHIN: Duration = Duration::from_secs(10);
 
@@ -106,10 +105,10 @@ async fn carry(
         Ok(())
     };
     let downwards = async {
-        let mut buffer = vec![0; CHUNK_BYTES];
         loop {
-            let n = from_pod.read(&mut buffer).await?;
-            let data = PortForwardData { start: None, data: bytes::Bytes::copy_from_slice(&buffer[..n]), eof: n == 0 };
+            let mut buffer: Vec<u8> = Vec::with_capacity(STREAM_CHUNK_BYTES);
+            let n = from_pod.read_buf(&mut buffer).await?;
+            let data = PortForwardData { start: None, data: buffer.into(), eof: n == 0 };
             if tx.send(Ok(data)).await.is_err() {
                 return Err(std::io::ErrorKind::ConnectionAborted.into());
             }

@@ -53,7 +53,7 @@ use trellis_proto::{
 };
 
 /// Messages of one stream on their way to a slow reader.
-const STREAM_QUEUE: usize = 16;
+const STREAM_QUEUE: usize = 8;
 /// A member that lost power sends no FIN.
 const KEEPALIVE: Duration = Duration::from_millis(2000);
 /// It may be sending an archive, and its answer waits behind that.
