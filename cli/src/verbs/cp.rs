@@ -2,12 +2,13 @@
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
-use std::io::{self, Read, Write};
+use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::path::{Component, MAIN_SEPARATOR, Path, PathBuf};
 use std::{fs, thread};
 
 use tar::{Archive, Builder, EntryType};
 use trellis_client::k8s_openapi::api::core::v1::Pod;
+use trellis_proto::STREAM_CHUNK_BYTES;
 use trellis_proto::api::ExecStart;
 
 use super::exec::{self, Input};
@@ -203,7 +204,7 @@ fn placement(from: &str, to: &str, to_is_dir: bool) -> (PathBuf, Option<PathBuf>
 }
 
 fn pack(from: &Path, name: Option<&Path>, to: impl Write) -> io::Result<()> {
-    let mut archive = Builder::new(to);
+    let mut archive = Builder::new(BufWriter::with_capacity(STREAM_CHUNK_BYTES, to));
     archive.follow_symlinks(false);
     // Not every tar can extract sparse entries.
     archive.sparse(false);
@@ -237,7 +238,8 @@ fn unpack(from: impl Read, to: &Path, is_named: bool) -> io::Result<()> {
         // Joined with nothing, it would be a folder's.
         parts.into_iter().skip(usize::from(is_named)).try_fold(to.to_owned(), child)
     };
-    let (mut archive, mut written) = (Archive::new(from), Written::default());
+    let mut archive = Archive::new(BufReader::with_capacity(STREAM_CHUNK_BYTES, from));
+    let mut written = Written::default();
     for entry in archive.entries()? {
         let mut entry = entry?;
         let path = entry.path()?.into_owned();
@@ -247,7 +249,11 @@ fn unpack(from: impl Read, to: &Path, is_named: bool) -> io::Result<()> {
             EntryType::Link => {
                 let other = entry.link_name()?.ok_or_else(|| io::Error::other("a hard link has no target"))?;
                 let other = place(&other)?;
-                written.add(&at, |partial| fs::copy(other, partial).map(drop))?;
+                written.add(&at, |partial| {
+                    // Unlike the copy, this follows no link that is already there.
+                    fs::File::create_new(partial)?;
+                    fs::copy(other, partial).map(drop)
+                })?;
             }
             kind if kind.is_file() => {
                 if at == to && to.is_dir() {
@@ -265,24 +271,52 @@ fn unpack(from: impl Read, to: &Path, is_named: bool) -> io::Result<()> {
     io::copy(&mut archive.into_inner(), &mut io::sink()).map(drop)
 }
 
-/// The names under which a copy has written its files, by their canonical paths.
+/// The files that a copy has written.
 #[derive(Default)]
-struct Written(HashMap<PathBuf, PathBuf>);
+struct Written {
+    /// Their names, by their canonical paths.
+    resolved: HashMap<PathBuf, PathBuf>,
+    /// Resolving takes a system call for each component, so it waits until a name turns out to exist.
+    unresolved: Vec<PathBuf>,
+    /// The directory of the last file.
+    directory: Option<PathBuf>,
+}
 
 impl Written {
-    /// An existing file is replaced only once `write` has succeeded, and never if this copy wrote it under another name.
-    fn add(&mut self, path: &Path, write: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
-        let earlier = fs::canonicalize(path).ok().and_then(|existing| self.0.get(&existing));
-        if let Some(earlier) = earlier.filter(|earlier| *earlier != path && !path.is_symlink()) {
-            return Err(io::Error::other(format!("{earlier:?} and {path:?} are one file on this file system")));
+    /// An existing file is replaced only once `create` has succeeded, and never if this copy wrote it under another name.
+    fn add(&mut self, path: &Path, create: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
+        if path.symlink_metadata().is_ok_and(|existing| !existing.is_symlink()) {
+            self.refuse_second_name(path)?;
         }
         let directory = path.parent().unwrap_or(path);
-        fs::create_dir_all(directory)?;
-        let partial = tempfile::NamedTempFile::with_prefix_in(".trellis-cp-", directory)?.into_temp_path();
-        write(&partial)?;
+        if self.directory.as_deref() != Some(directory) {
+            fs::create_dir_all(directory)?;
+            self.directory = Some(directory.to_owned());
+        }
+        // Only a name: the tar library would delete a file that is there, and create another.
+        let name = tempfile::Builder::new().prefix(".trellis-cp-").rand_bytes(12).make_in(directory, |_| Ok(()))?;
+        let mut partial = name.into_temp_path();
+        create(&partial)?;
         fs::rename(&partial, path)?;
-        self.0.insert(fs::canonicalize(path)?, path.to_owned());
+        partial.disable_cleanup(true);
+        self.unresolved.push(path.to_owned());
         Ok(())
+    }
+
+    fn refuse_second_name(&mut self, path: &Path) -> io::Result<()> {
+        for name in self.unresolved.drain(..) {
+            // A file that somebody has moved away meanwhile cannot be overwritten.
+            if let Ok(canonical) = fs::canonicalize(&name) {
+                self.resolved.insert(canonical, name);
+            }
+        }
+        let earlier = fs::canonicalize(path).ok().and_then(|existing| self.resolved.get(&existing));
+        match earlier {
+            Some(earlier) if earlier != path => {
+                Err(io::Error::other(format!("{earlier:?} and {path:?} are one file on this file system")))
+            }
+            _ => Ok(()),
+        }
     }
 }
 
@@ -360,6 +394,18 @@ mod tests {
         assert!(unpack(&archive[..512 + 3], &to, true).is_err());
         assert_eq!(fs::read_to_string(&to).unwrap(), "old");
         assert_eq!(fs::read_dir(temporary.path()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn a_copy_replaces_files_and_leaves_no_temporary_ones() {
+        let to = tempfile::tempdir().unwrap();
+        fs::write(to.path().join("b"), "old").unwrap();
+        let files = [("a", "1"), ("sub/a", "2"), ("b", "3"), ("a", "4")];
+        unpack(&*archive_of(&files), to.path(), false).unwrap();
+        for (name, content) in &files[1..] {
+            assert_eq!(fs::read_to_string(to.path().join(name)).unwrap(), *content);
+        }
+        assert_eq!(fs::read_dir(to.path()).unwrap().count(), 3);
     }
 
     /// The link stands in for a file system that ignores case.
