@@ -35,6 +35,8 @@ const API_LIMIT: Duration = Duration::from_secs(60);
 const READY_LIMIT: Duration = Duration::from_secs(120);
 /// Unlike the flag, earlier releases ignore it.
 const SKIP_CHECKS: &str = "TRELLIS_SKIP_CHECKS";
+/// What the control plane's systemd unit sets.
+const MEMBER_GLIBC_TUNABLES: &str = "glibc.cpu.x86_rep_movsb_threshold=0x10000000";
 /// Environment of the lab's caller that daemons get too.
 const PASSED_ON: &[&str] = &[
     "RUST_LOG",
@@ -265,8 +267,14 @@ pub fn daemons_of(node: &Node) -> Vec<DaemonSpec> {
     if node.roles.contains(&Role::Worker) {
         names.push("node-agent");
     }
-    let env: BTreeMap<String, String> =
-        PASSED_ON.iter().filter_map(|n| std::env::var(n).ok().map(|v| ((*n).to_owned(), v))).collect();
+    let env = |name: &str| {
+        let mut env: BTreeMap<String, String> =
+            PASSED_ON.iter().filter_map(|n| std::env::var(n).ok().map(|v| ((*n).to_owned(), v))).collect();
+        if name == "control-plane" {
+            env.insert("GLIBC_TUNABLES".to_owned(), MEMBER_GLIBC_TUNABLES.to_owned());
+        }
+        env
+    };
     let argv = |name: &str| {
         let mut argv = vec![format!("{NODE_BIN}/trellis-{name}")];
         if name == "node-agent" {
@@ -279,7 +287,7 @@ pub fn daemons_of(node: &Node) -> Vec<DaemonSpec> {
     let spec = |name: &str| DaemonSpec {
         name: name.to_owned(),
         argv: argv(name),
-        env: env.clone(),
+        env: env(name),
         // The one daemon that needs no privilege runs without any.
         user: (name == "control-plane").then_some(TRELLIS_USER),
     };
