@@ -118,7 +118,7 @@ mod tests {
         assert_eq!(lab.why_off().unwrap(), "lab x is stopped; run `trellis-lab -n x start --all`");
         record_init("b", &started);
         assert!(lab.why_off().unwrap().starts_with("all control-plane nodes of lab x are off"));
-        record_init("a", start_time(&stat).unwrap());
+        record_init("a", &started);
         assert_eq!(lab.why_off(), None);
     }
 }
