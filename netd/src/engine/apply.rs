@@ -45,7 +45,7 @@ impl Engine {
         if self.cluster.is_complete() {
             // Before the routes and endpoints of a returning node, so that no new connection meets the old rules.
             each_family!(self, |family| {
-                if family.lost.sync(inputs!(self), &mut self.conntrack) && !family.is_ipv6() {
+                if family.lost.sync(inputs!(self), &mut self.conntrack) {
                     self.resync |= self.fast_path.forget().is_err();
                 }
             });
@@ -153,6 +153,7 @@ impl Engine {
         each_family!(self, |family| family.services.set_host(&host));
         self.virtual_ips.set_host(&host);
         sysctl::set("ipv4/ip_forward", "1")?;
+        self.fast_path.set_ipv6(self.v6.is_some());
         let mut repairs = self.fast_path.tend(&host.links, host.underlay.map(|(index, _)| index), resync);
         repairs += self.sync_policies(&host, resync)?;
         if resync {
@@ -174,10 +175,8 @@ impl Engine {
             }
             let removed = self.pods.removed_addresses();
             repairs += family.sync_policy(inputs!(self), host, &removed, &mut self.conntrack, resync)?;
-            if !family.is_ipv6() {
-                // The new policy must not wait for the later steps, which can take a second.
-                self.fast_path.forget()?;
-            }
+            // The new policy must not wait for the later steps, which can take a second.
+            self.fast_path.forget()?;
         });
         if self.v4.policy.is_recording() {
             self.flows.sync(inputs!(self), self.v6.as_ref().is_some_and(|family| family.policy.is_recording()));

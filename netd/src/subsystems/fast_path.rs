@@ -25,7 +25,9 @@ const BUSY_PACKETS: u64 = 10_000;
 /// See the module.
 pub(crate) struct FastPath {
     state: State,
-    /// Programs that nobody here can make forget may be attached: another netd's.
+    /// The programs are, or will be, loaded for IPv6 too.
+    with_ipv6: bool,
+    /// Programs that nobody here can make forget may be attached: another netd's, or those that are being replaced.
     left_over: bool,
     /// Interfaces that have it, by index.
     attached: BTreeSet<u32>,
@@ -44,7 +46,7 @@ enum State {
 impl FastPath {
     pub(crate) fn new(wanted: bool) -> Self {
         let state = if wanted { State::Wanted } else { State::Off };
-        Self { state, left_over: true, attached: BTreeSet::new(), due: false }
+        Self { state, with_ipv6: false, left_over: true, attached: BTreeSet::new(), due: false }
     }
 
     /// The next look is at those interfaces too that have it already.
@@ -55,6 +57,16 @@ impl FastPath {
     /// The programs are there and wait to be attached.
     pub(crate) fn is_ready(&self) -> bool {
         matches!(&self.state, State::Loading(thread) if thread.is_finished())
+    }
+
+    /// Says whether the node has IPv6. After a change, [`Self::tend`] must follow, and replaces the programs.
+    pub(crate) fn set_ipv6(&mut self, with_ipv6: bool) {
+        let has_changed = std::mem::replace(&mut self.with_ipv6, with_ipv6) != with_ipv6;
+        if has_changed && matches!(self.state, State::Loading(_) | State::On(_)) {
+            self.state = State::Wanted;
+            self.left_over = true;
+            self.attached.clear();
+        }
     }
 
     /// To be called before anything else is changed. Answers how often somebody had removed it.
@@ -111,7 +123,9 @@ impl FastPath {
     fn load(&mut self, busy: bool) {
         let loaded = match std::mem::replace(&mut self.state, State::Off) {
             State::Wanted if busy => {
-                let thread = std::thread::Builder::new().name("short-path".into()).spawn(ShortPath::load);
+                let with_ipv6 = self.with_ipv6;
+                let thread =
+                    std::thread::Builder::new().name("short-path".into()).spawn(move || ShortPath::load(with_ipv6));
                 match thread {
                     Ok(thread) => self.state = State::Loading(thread),
                     Err(error) => tracing::warn!(%error, "cannot start a thread to load the eBPF fast path"),

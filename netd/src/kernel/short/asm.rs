@@ -47,6 +47,7 @@ pub(super) enum If {
 #[repr(u8)]
 pub(super) enum Op {
     Add = 0x00,
+    And = 0x50,
     Move = 0xb0,
 }
 

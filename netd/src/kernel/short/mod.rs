@@ -11,6 +11,9 @@
 //! knows the connection as established, and a route or a neighbour is at most a second old. A flow
 //! whose addresses are translated has no answers by the name that it leaves with: never short.
 //!
+//! Each address family has its own map, but both are in the same two filters. That is how every release, also one
+//! whose fast path has no IPv6, removes all of it.
+//!
 //! [`ShortPath::forget`] begins a new generation: what was remembered before is nothing any more,
 //! and a packet that was judged before cannot be remembered after, however long it waited for a
 //! neighbour, for it carries (in `tc_index`) the generation that it came in with.
@@ -22,6 +25,7 @@ mod asm;
 mod program;
 
 use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr};
 use std::os::fd::{AsFd, AsRawFd};
 
 use aya::maps::{Array, Map, MapData};
@@ -32,9 +36,10 @@ use nix::errno::Errno;
 use object::write::{Object, Symbol, SymbolSection};
 
 use super::KernelError;
+use super::family::Address;
 
 /// Flows remembered at once, a connection being two; the least recently used goes first. The kernel
-/// takes 2 MB for them.
+/// takes 2 MB for them, and a little more for those of IPv6.
 const FLOWS: u32 = 16 << 10;
 /// linux/bpf.h
 const MAP_ARRAY: u32 = 2;
@@ -54,15 +59,20 @@ pub(crate) struct ShortPath {
 }
 
 impl ShortPath {
-    /// Loads the programs; they do nothing yet.
+    /// Loads the programs; they do nothing yet. Unless `with_ipv6`, they have no map for that family and ignore it.
     ///
     /// # Errors
     /// This kernel, or this process' privileges (CAP_BPF beside CAP_NET_ADMIN), do not allow it.
-    pub fn load() -> Result<Self, KernelError> {
-        let flows = map(MAP_LRU_HASH, program::KEY_BYTES, program::VALUE_BYTES, FLOWS)?;
+    pub fn load(with_ipv6: bool) -> Result<Self, KernelError> {
+        let ipv4_flows = flow_map::<Ipv4Addr>()?;
+        let ipv6_flows = with_ipv6.then(flow_map::<Ipv6Addr>).transpose()?;
         let generation = map(MAP_ARRAY, 4, 4, 1)?;
         // The programs keep the maps that they name.
-        let maps = program::Maps { flows: number(&flows), generation: number(&generation) };
+        let maps = program::Maps {
+            ipv4_flows: number(&ipv4_flows),
+            ipv6_flows: ipv6_flows.as_ref().map(number),
+            generation: number(&generation),
+        };
         let [(ingress, _), (egress, _)] = PROGRAMS;
         let object = elf(&[(ingress, program::ingress(maps)), (egress, program::egress(maps))])?;
         let mut loader = EbpfLoader::new();
@@ -142,6 +152,10 @@ pub fn detach(interface: &str) -> Result<bool, KernelError> {
         }
     }
     Ok(removed)
+}
+
+fn flow_map<A: Address>() -> Result<MapData, KernelError> {
+    map(MAP_LRU_HASH, program::Key::<A>::BYTES, program::VALUE_BYTES, FLOWS)
 }
 
 fn map(kind: u32, key_bytes: u32, value_bytes: u32, entries: u32) -> Result<MapData, KernelError> {

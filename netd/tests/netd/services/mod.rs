@@ -20,16 +20,9 @@ use trellis_netd::state::cluster::Kind;
 use trellis_netd::subsystems::services::{DNS_SERVER_PORT, open_table};
 
 use self::fixture::*;
-use crate::support::{AS_SEEN_OUTSIDE, Netns, OUTSIDE, TestNode, eventually, node_object, policy_object};
+use crate::support::{AS_SEEN_OUTSIDE, Netns, OUTSIDE, eventually, node_object, policy_object};
 
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 244, 1, 1);
-
-fn forwarded_datagrams(node: &TestNode) -> u64 {
-    let text = node.netns.run(|| std::fs::read_to_string("/proc/thread-self/net/snmp").unwrap());
-    let mut lines = text.lines().map(str::split_whitespace);
-    let (names, values) = (lines.next().unwrap(), lines.next().unwrap());
-    names.zip(values).find(|(name, _)| *name == "ForwDatagrams").unwrap().1.parse().unwrap()
-}
 
 fn every_path_works(test: &str, fast_path: bool) {
     let Some(mut pair) = Pair::new(test) else { return };
@@ -49,9 +42,9 @@ fn every_path_works(test: &str, fast_path: bool) {
         for server in [&near, &far] {
             let direct = client.netns.connect_within(LIMIT, server.ip, TARGET_PORT).unwrap();
             eventually("the fast path is on", LIMIT * 4, || {
-                let before = forwarded_datagrams(n1) + forwarded_datagrams(n2);
+                let before = n1.forwarded() + n2.forwarded();
                 (0..300).for_each(|_| drop(ask(&direct).unwrap()));
-                forwarded_datagrams(n1) + forwarded_datagrams(n2) - before < 150
+                n1.forwarded() + n2.forwarded() - before < 150
             });
         }
     }

@@ -9,7 +9,6 @@ use trellis_netd::kernel::rtnl::{Route, Target};
 use trellis_netd::state::cluster::Kind;
 
 use super::fixture::*;
-use super::forwarded_datagrams;
 use crate::support::{AS_SEEN_OUTSIDE, NODES, Netns, OUTSIDE, eventually, node_object, policy_object};
 
 #[test]
@@ -39,7 +38,7 @@ fn connections_over_vxlan_use_the_fast_path_until_a_policy_forbids_them() {
     pair.pod_network("vxlan");
     let (client, web) = (pair.pod(&pair.n1, "client"), pair.pod(&pair.n2, "web"));
     let stream = client.netns.connect_within(LIMIT, web.ip, TARGET_PORT).unwrap();
-    let forwarded = || forwarded_datagrams(&pair.n1) + forwarded_datagrams(&pair.n2);
+    let forwarded = || pair.n1.forwarded() + pair.n2.forwarded();
     let tunneled = || pair.n1.netns.rtnl(|rtnl| rtnl.link("trellis-vxlan").unwrap().unwrap().packets);
     eventually("the fast path is on", LIMIT * 4, || {
         let before = (forwarded(), tunneled());

@@ -106,8 +106,12 @@ impl Netns {
 
     /// A server that sends back what it gets; threads end with the listener's connections.
     pub fn echo(&self, port: u16) {
+        self.echo_on(Ipv4Addr::UNSPECIFIED.into(), port);
+    }
+
+    pub fn echo_on(&self, address: IpAddr, port: u16) {
         self.run(move || {
-            let listener = TcpListener::bind(("0.0.0.0", port)).unwrap();
+            let listener = TcpListener::bind((address, port)).unwrap();
             std::thread::spawn(move || {
                 for stream in listener.incoming() {
                     let Ok(mut stream) = stream else { continue };
@@ -319,6 +323,18 @@ impl TestNode {
         let (reply, answer) = oneshot::channel();
         self.send(Event::Status { reply });
         answer.blocking_recv().unwrap()
+    }
+
+    /// Datagrams of both families that IP has forwarded. Those on the fast path are not among them.
+    pub fn forwarded(&self) -> u64 {
+        let read = |path| self.netns.run(move || std::fs::read_to_string(path));
+        let ipv4 = read("/proc/thread-self/net/snmp").unwrap();
+        let mut lines = ipv4.lines().map(str::split_whitespace);
+        let (names, values) = (lines.next().unwrap(), lines.next().unwrap());
+        let ipv4 = names.zip(values).find(|(name, _)| *name == "ForwDatagrams").unwrap().1;
+        let ipv6 = read("/proc/thread-self/net/snmp6").unwrap_or_default();
+        let ipv6 = ipv6.lines().find_map(|line| line.strip_prefix("Ip6OutForwDatagrams")).unwrap_or("0");
+        ipv4.parse::<u64>().unwrap() + ipv6.trim().parse::<u64>().unwrap()
     }
 
     pub fn hand_over(&self, uid: &str, pod: &Netns) {
