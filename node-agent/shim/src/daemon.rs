@@ -50,6 +50,8 @@ fn io_error<'a>(what: &'static str, path: &'a Path) -> impl Fn(io::Error) -> Sta
 
 /// The whole program. With `ids`, the Pod gets a user namespace.
 pub fn run(ids: Option<IdRange>) -> Result<(), StartError> {
+    let root = Path::new("/");
+    std::env::set_current_dir(root).map_err(io_error("cannot enter", root))?;
     let config = read_config()?;
     if ids.is_some() && (config.host_network || config.host_pid || config.host_ipc) {
         return Err(StartError::Config("hostUsers: false excludes hostNetwork, hostPID and hostIPC".to_owned()));

@@ -59,12 +59,13 @@ pub fn launch(
     let image = copy.map_or_else(|| program.to_owned(), |copy| format!("/proc/self/fd/{}", copy.as_raw_fd()).into());
     let spawn = |source| LaunchError::Spawn { program: program.to_owned(), pod_uid: config.pod_uid.clone(), source };
     let text = serde_json::to_vec(config).map_err(|e| spawn(e.into()))?;
+    // No `current_dir`: with it, a static program forks instead of calling `posix_spawn`, which costs a tenth of a
+    // start's CPU time. The shim changes its directory itself.
     let mut child = Command::new(image)
         .arg0(program)
         .arg("run")
         .args(ids.iter().flat_map(|ids| [userns::RUN_OPTION.to_owned(), ids.to_string()]))
         .env_clear()
-        .current_dir("/")
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
