@@ -339,8 +339,8 @@ impl Worker {
         self.probes.entry(container.to_owned()).or_default().push((kind, task));
     }
 
-    /// A Pod that is over must not run once more because a power cut took the word of its end.
-    fn keep_end(&mut self) {
+    /// Syncs the state, so that a Pod or a container that has finished does not run again after a power cut.
+    pub(super) fn keep_end(&mut self) {
         let (keeper, label) = (self.keeper.clone(), self.label());
         self.tasks.spawn(async move {
             if let Err(error) = keeper.keep_state().await {
