@@ -2,6 +2,7 @@
 //!
 //! The whole state grows with the cluster, and is written less often the larger it is. A newly attached Pod goes to a
 //! small file at once, unless the saved policies are out of date: after a reboot it would start without them.
+//! Other changes of Pods matter only to policies, so without a policy they alone wait for the longest interval.
 
 use std::num::NonZeroU64;
 use std::time::{Duration, Instant};
@@ -27,6 +28,8 @@ pub(super) struct CheckpointWriter {
     store: Store,
     /// [`Cluster::changes`] of the whole state that is on disk or being written; `None` after a failed write.
     saved: Option<u64>,
+    /// [`Cluster::changes_except_pods`] of that state.
+    saved_except_pods: u64,
     /// The ID of that state, if this process wrote it.
     id: Option<NonZeroU64>,
     /// A Pod was attached since the last write.
@@ -44,6 +47,7 @@ impl CheckpointWriter {
         Self {
             store,
             saved: Some(0),
+            saved_except_pods: 0,
             id: None,
             urgent: false,
             policy_changed: false,
@@ -66,13 +70,22 @@ impl CheckpointWriter {
         if self.saved == Some(cluster.changes()) || now < self.last_write + URGENT_PERIOD {
             return None;
         }
-        let objects = u32::try_from(cluster.size()).unwrap_or(u32::MAX);
-        let period = if self.policy_changed { PERIOD } else { (PERIOD_PER_OBJECT * objects).clamp(PERIOD, MAX_PERIOD) };
-        if now >= self.last_whole_write + period {
+        if now >= self.last_whole_write + self.period(cluster) {
             return Some(Write::Whole);
         }
         let base = self.id.filter(|_| !self.policy_changed);
         self.urgent.then(|| base.map_or(Write::Whole, Write::LocalPods))
+    }
+
+    fn period(&self, cluster: &Cluster) -> Duration {
+        if self.policy_changed {
+            return PERIOD;
+        }
+        if !cluster.has_policies() && cluster.changes_except_pods() == self.saved_except_pods {
+            return MAX_PERIOD;
+        }
+        let objects = u32::try_from(cluster.size()).unwrap_or(u32::MAX);
+        (PERIOD_PER_OBJECT * objects).clamp(PERIOD, MAX_PERIOD)
     }
 
     fn start_due(&mut self, cluster: &Cluster, now: Instant) -> Option<Write> {
@@ -83,6 +96,7 @@ impl CheckpointWriter {
             Write::Whole => {
                 let id = rand::random();
                 (self.saved, self.id) = (Some(cluster.changes()), Some(id));
+                self.saved_except_pods = cluster.changes_except_pods();
                 (self.last_whole_write, self.policy_changed) = (now, false);
                 self.store.save_cluster_in_background(cluster, id)
             }
@@ -158,11 +172,33 @@ mod tests {
     }
 
     #[test]
+    fn changes_of_pods_alone_wait_unless_there_is_a_policy() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut writer = CheckpointWriter::new(Store::open(folder.path()).unwrap());
+        let mut cluster = Cluster::default();
+        let mut writes_after = |cluster: &Cluster, delay: Duration| {
+            let write = writer.start_due(cluster, writer.last_whole_write + delay);
+            writer.wait();
+            write == Some(Write::Whole)
+        };
+        add(&mut cluster, Kind::Pod, "a");
+        cluster.remember_local(["a"]);
+        cluster.forget_local("a");
+        assert!(!writes_after(&cluster, PERIOD));
+        assert!(writes_after(&cluster, MAX_PERIOD));
+        for (kind, name) in [(Kind::Namespace, "shop"), (Kind::NetworkPolicy, "deny"), (Kind::Pod, "b")] {
+            add(&mut cluster, kind, name);
+            assert!(writes_after(&cluster, PERIOD), "{name}");
+        }
+    }
+
+    #[test]
     fn the_objects_written_per_minute_do_not_grow_with_the_cluster() {
         let written = |pods: usize| {
             let folder = tempfile::tempdir().unwrap();
             let mut writer = CheckpointWriter::new(Store::open(folder.path()).unwrap());
             let mut cluster = Cluster::default();
+            add(&mut cluster, Kind::NetworkPolicy, "deny");
             (0..pods).for_each(|number| add(&mut cluster, Kind::Pod, &format!("remote{number}")));
             let (start, mut written) = (writer.last_write, 0);
             for second in 1..=60 {

@@ -197,6 +197,10 @@ impl Engine {
     /// returns without saving, as if it had been killed.
     pub fn run(mut self, mut events: mpsc::Receiver<Event>) {
         self.pods.remove_orphans();
+        // The saved cluster state can be older than a Detach that the allocations have.
+        if let Some(ipam) = &self.pods.ipam {
+            self.cluster.local.retain(|uid, _| ipam.address_of(uid).is_some());
+        }
         self.check_nftables();
         self.work();
         while !self.stopping

@@ -343,7 +343,7 @@ fn an_address_waits_for_those_who_have_not_heard_of_its_pods_end() {
     n1.send(Event::Removed { kind: Kind::Pod, revision: 50, object });
     let file = n1.folder.path().join("ipam.json");
     let read = || std::fs::read_to_string(&file).unwrap();
-    eventually("it is noted", S(20), || read().contains("goneRevision\":") && !read().contains("goneRevision\":null"));
+    eventually("it is noted", S(40), || read().contains("goneRevision\":") && !read().contains("goneRevision\":null"));
     assert!(read().contains("goneRevision\":50"), "{}", read());
 }
 

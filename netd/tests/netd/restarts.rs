@@ -419,6 +419,28 @@ fn without_the_allocations_file_a_freed_address_rests_all_the_same() {
 }
 
 #[test]
+fn a_detached_pod_is_forgotten_if_only_the_allocations_reached_the_disk() {
+    if cannot_run("a_detached_pod_is_forgotten_if_only_the_allocations_reached_the_disk") {
+        return;
+    }
+    let (mut n1, _n2) = TestNode::two();
+    let (_a, _) = n1.attach("a", json!({}));
+    let (_b, _) = n1.attach("b", json!({}));
+    n1.stop();
+    let file = n1.folder.path().join("cluster.json");
+    let older = std::fs::read(&file).unwrap();
+    n1.start();
+    n1.detach("b");
+    n1.stop();
+    std::fs::write(&file, older).unwrap();
+    n1.start();
+    n1.stop();
+    let store = trellis_netd::state::store::Store::open(n1.folder.path()).unwrap();
+    let stored = store.load_cluster().unwrap().unwrap();
+    assert_eq!(stored.local.keys().collect::<Vec<_>>(), ["a"]);
+}
+
+#[test]
 fn an_address_is_freed_if_its_detach_never_reached_the_disk() {
     if cannot_run("an_address_is_freed_if_its_detach_never_reached_the_disk") {
         return;

@@ -283,6 +283,9 @@ pub struct Cluster {
     /// Counts changes of what is stored.
     #[serde(skip)]
     changes: u64,
+    /// Those of `changes` that concern a single Pod.
+    #[serde(skip)]
+    pod_changes: u64,
 }
 
 /// One object of a list or watch.
@@ -324,6 +327,15 @@ impl Cluster {
     /// While this stays the same, no object is new, changed or gone.
     pub fn changes(&self) -> u64 {
         self.changes
+    }
+
+    /// As [`Self::changes`], without those of single Pods.
+    pub(crate) fn changes_except_pods(&self) -> u64 {
+        self.changes - self.pod_changes
+    }
+
+    pub(crate) fn has_policies(&self) -> bool {
+        !self.policies.is_empty()
     }
 
     /// The number of Nodes, Pods and Services, which the cost of saving grows with.
@@ -423,6 +435,7 @@ impl Cluster {
     pub fn remove(&mut self, kind: Kind, object: &Incoming) -> Result<(), ObjectError> {
         let key = key_of(object);
         self.changes += 1;
+        self.pod_changes += u64::from(kind == Kind::Pod);
         match kind {
             Kind::Node => {
                 self.nodes.remove(&object.name);
@@ -474,6 +487,7 @@ impl Cluster {
             return;
         }
         self.changes += 1;
+        self.pod_changes += 1;
         let counts = self.local.contains_key(uid) || {
             let namespaces = self.namespaces();
             let views: Vec<PodView> = old.into_iter().chain(new).map(|record| record.view(uid, None)).collect();
@@ -499,6 +513,7 @@ impl Cluster {
             {
                 self.local.insert(uid.to_owned(), record.clone());
                 self.changes += 1;
+                self.pod_changes += 1;
                 self.policy_inputs += 1;
                 news = true;
             }
@@ -508,7 +523,10 @@ impl Cluster {
 
     /// Forgets a Pod that was detached from this node.
     pub(crate) fn forget_local(&mut self, uid: &str) {
-        self.changes += u64::from(self.local.remove(uid).is_some());
+        if self.local.remove(uid).is_some() {
+            self.changes += 1;
+            self.pod_changes += 1;
+        }
     }
 
     /// The policies.

@@ -141,7 +141,7 @@ impl Pods {
     fn note_deleted_pods(&mut self, cluster: &Cluster) {
         let revision = cluster.revision();
         if let Some(ipam) = &mut self.ipam {
-            // If this is lost it is recorded again at a later revision, so it is saved only at the next tick.
+            // If this is lost it is recorded again at a later revision, so saving it is not urgent.
             ipam.note_gone(revision, |uid| cluster.shows_pod(uid));
         }
     }
@@ -196,7 +196,7 @@ impl Pods {
         }
         self.attaching = waiting;
         // One write covers the whole batch.
-        if !ready.is_empty() || !self.detaching.is_empty() {
+        if !ready.is_empty() {
             self.save();
         }
         self.dirty |= allocated;

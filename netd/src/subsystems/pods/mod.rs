@@ -49,6 +49,8 @@ pub(crate) struct PendingAttach {
 pub(crate) struct Pods {
     config: Config,
     writer: AllocationWriter,
+    /// When the allocations were last given to the writer.
+    last_save: Instant,
     started: Instant,
     /// The node's network namespace, and a socket in it.
     netns: OwnedFd,
@@ -95,6 +97,7 @@ impl Pods {
         Ok(Self {
             config,
             writer: AllocationWriter::new(store, ipam.clone()),
+            last_save: Instant::now(),
             started: Instant::now(),
             netns,
             rtnl: Rtnl::open()?,

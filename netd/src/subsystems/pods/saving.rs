@@ -2,22 +2,29 @@
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
 
 use super::attach::ATTACH_TIMEOUT;
 use super::{EngineError, Pods};
 use crate::state::store::StoreError;
+
+/// Changes that no answer waits for, such as freed addresses, share one write in this time. A restart finds them again.
+const SAVE_PERIOD: Duration = Duration::from_secs(10);
 
 impl Pods {
     /// Starts writing the allocations, if they have changed.
     pub(super) fn save(&mut self) {
         if let Some(ipam) = &self.ipam {
             self.writer.save(ipam);
+            self.last_save = Instant::now();
         }
     }
 
     /// Saves the changes that were not urgent, and answers the requests that the agent is about to give up.
     pub(crate) fn on_tick(&mut self) {
-        self.save();
+        if self.last_save.elapsed() >= SAVE_PERIOD {
+            self.save();
+        }
         for (attach, _) in self.unsaved.extract_if(.., |(attach, _)| attach.since.elapsed() >= ATTACH_TIMEOUT) {
             let error = self.writer.error("the disk is too slow, and has not saved the Pod's address yet");
             let _ = attach.reply.send(Err(EngineError::Store(Arc::new(error))));
