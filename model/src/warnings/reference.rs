@@ -8,11 +8,10 @@ const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/kinds
 const REGENERATE: &str = "TRELLIS_UPDATE_DOCS=1 cargo test -p trellis-model reference";
 
 const KINDS_INTRO: &str = "\
-Every kind can also be selected by `metadata.name`, and a namespaced kind by `metadata.namespace`. A kind is served once
-the cluster has reached its [feature level](../operate/upgrade.md). `trellis api-resources` lists what your cluster serves.
+Every kind can also be selected by `metadata.name`, and a namespaced kind by `metadata.namespace`.
 
-| Kind | apiVersion | Short names | Scope | Subresources | Field selectors | Feature level |
-|---|---|---|---|---|---|---|";
+| Kind | apiVersion | Short names | Scope | Subresources | Field selectors |
+|---|---|---|---|---|---|";
 
 const FIELDS_INTRO: &str = "\
 Trellis implements the fields below, in Pods and in Pod templates. A field includes everything under it. Any other
@@ -27,14 +26,13 @@ fn code_list<'a>(items: impl Iterator<Item = &'a str>) -> String {
 fn row(kind: Resource) -> String {
     let info = kind.info();
     format!(
-        "| {} | `{}` | {} | {} | {} | {} | {} |",
+        "| {} | `{}` | {} | {} | {} | {} |",
         kind.name(),
         kind.api_version(),
         code_list(info.short_names.iter().copied()),
         if kind.namespaced() { "Namespace" } else { "Cluster" },
         code_list(info.subresources.iter().map(|subresource| subresource.name())),
         code_list(info.selectable_fields.iter().copied()),
-        info.feature_level
     )
 }
 

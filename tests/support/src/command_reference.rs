@@ -155,17 +155,7 @@ fn table(rows: String) -> String {
     if rows.is_empty() { rows } else { format!("| Flag | Description |\n|---|---|\n{rows}\n") }
 }
 
-/// Nothing if the examples would only repeat the heading.
-fn examples(command: &Command, path: &str) -> String {
-    let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
-    let lines: Vec<&str> = help.lines().skip(1).map(str::trim).collect();
-    if command.has_subcommands() || lines == [path] {
-        return String::new();
-    }
-    format!("```sh\n{}\n```\n\n", lines.join("\n"))
-}
-
-/// The end of the program's `--help`, unless it consists of examples, which stand with their commands.
+/// The end of the program's `--help`, unless it consists of examples.
 fn footer(root: &Command) -> String {
     match root.get_after_help().map(ToString::to_string) {
         Some(text) if !text.starts_with("Examples:") => format!("```text\n{text}\n```\n\n"),
@@ -189,7 +179,6 @@ fn sections(
         let path = format!("{path} {}", command.get_name());
         let _ = write!(out, "{} {path}\n\n{}{}", "#".repeat(level), description(command), usage(command, &path));
         out.push_str(&arguments(command, parent, &path, common, first_uses));
-        out.push_str(&examples(command, &path));
         sections(command, &path, level + 1, common, first_uses, out);
     }
 }
@@ -216,7 +205,7 @@ impl Page<'_> {
         let links: Vec<String> =
             subcommands(&root).map(|command| format!("[`{0}`](#{program}-{0})", command.get_name())).collect();
         let mut out = format!(
-            "# {}\n\n<!-- Generated. To update: {} -->\n\n{}\n\nCommands:\n{}.\n\n",
+            "# {}\n\n<!-- Generated. To update: {} -->\n\n{}\nEach command's `--help` has examples.\n\nCommands:\n{}.\n\n",
             self.title,
             self.update_command(),
             self.introduction,

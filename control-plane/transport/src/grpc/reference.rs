@@ -47,7 +47,7 @@ const FOR_CLIENTS: &[(&str, &str)] = &[
     ("ScheduledBackups", "Listing and starting [scheduled backups](../storage/recovery.md#scheduled-backups)"),
     ("Support", "[Support bundles](../diagnose/support-bundle.md)"),
     ("Upgrades", "[Holding an upgrade](../operate/upgrade.md)"),
-    ("VolumeTrash", "[Deleted and replaced volume data](../storage/volume-trash.md)"),
+    ("VolumeTrash", "[Deleted and replaced volume data](../storage/volume-operations.md#the-trash)"),
     ("Volumes", "[Volume operations](../storage/volume-operations.md)"),
 ];
 
