@@ -39,7 +39,7 @@ fn row(kind: Resource) -> String {
 fn field_list(patterns: &[&str]) -> String {
     let mut paths: Vec<String> = patterns.iter().map(|p| p.replace(".**", "").replace(".[]", "[]")).collect();
     paths.sort();
-    paths.iter().map(|path| format!("- `{path}`")).collect::<Vec<_>>().join("\n")
+    code_list(paths.iter().map(String::as_str))
 }
 
 fn page() -> String {

@@ -13,7 +13,7 @@ use self::descriptors::{Descriptors, File, Service};
 const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference");
 const REGENERATE: &str = "TRELLIS_UPDATE_DOCS=1 cargo test -p trellis-transport reference";
 
-/// A service that is not named here is listed as one between daemons.
+/// A service that is not named here is one between daemons, and is not listed.
 const FOR_CLIENTS: &[(&str, &str)] = &[
     ("Access", "[Access reviews, tokens and user certificates](../security/access.md)"),
     ("Backups", "[Backups with volumes](../storage/recovery.md), and the results of scheduled backups"),
@@ -86,20 +86,18 @@ fn the_settings_page_is_current() -> Result<(), Box<dyn Error>> {
 fn the_services_page_is_current() -> Result<(), Box<dyn Error>> {
     let mut rows = BTreeMap::new();
     for File { name: file, package, services, .. } in Descriptors::decode(trellis_proto::DESCRIPTORS)?.files {
-        for Service { name, methods } in services {
-            let methods: Vec<_> = methods.iter().map(|method| format!("`{}`", method.name)).collect();
+        for Service { name, .. } in services {
             let link = format!("[`{package}.{name}`](../../proto/proto/{file})");
-            assert_eq!(rows.insert(name, (link, methods.join(", "))), None, "two services have the same name");
+            assert_eq!(rows.insert(name, link), None, "two services have the same name");
         }
     }
-    let mut body = "Each name links to its definition. [The gRPC API](api.md) describes how to call them.\n\n\
-        ## For clients\n\n| Service | Methods | Purpose |\n|---|---|---|\n"
+    let mut body = "Each name links to its methods. [The gRPC API](api.md) describes how to call them.\n\n\
+        ## For clients\n\n| Service | Purpose |\n|---|---|\n"
         .to_owned();
     for (name, purpose) in FOR_CLIENTS {
-        let (link, methods) = rows.remove(*name).ok_or_else(|| format!("there is no service {name}"))?;
-        writeln!(body, "| {link} | {methods} | {purpose} |")?;
+        let link = rows.remove(*name).ok_or_else(|| format!("there is no service {name}"))?;
+        writeln!(body, "| {link} | {purpose} |")?;
     }
-    body.push_str("\n## Between daemons\n\n");
-    rows.values().try_for_each(|(link, _)| writeln!(body, "- {link}"))?;
+    body.push_str("\nThe other services are for the daemons, and can change in any release.\n");
     check("grpc.md", "gRPC services", &body)
 }
