@@ -73,14 +73,15 @@ fn serve_counter_images() -> Result<Internet, String> {
 }
 
 /// Runs every command of a page's code blocks, and checks its exit code and the verdict that is shown below it.
-/// A verdict that stands before all commands is that of the last one.
+/// A verdict that stands before all commands is that of the first test that passes.
 fn run_page(internet: &Internet, path: &str) {
     let page = fs::read_to_string(repository().join(path)).unwrap();
     assert!(page.contains("```text\n"), "{path} shows no verdict");
     let mut output = String::new();
     let mut blocks = page.split("```").skip(1).step_by(2).map(|block| block.split_once('\n').unwrap()).peekable();
     let opening = blocks.next_if(|(language, _)| *language == "text");
-    for (language, text) in blocks.chain(opening) {
+    let mut first_pass = None;
+    for (language, text) in blocks {
         if language == "text" {
             eprint!("{output}");
             assert_verdict(text, &output);
@@ -93,7 +94,13 @@ fn run_page(internet: &Internet, path: &str) {
         // `make test` would run the test suite inside one of its own tests.
         for line in text.lines().filter(|line| !line.starts_with("make test ")) {
             output = run_checked(internet, line);
+            if first_pass.is_none() && output.lines().any(|printed| printed.starts_with("PASSED: ")) {
+                first_pass = Some(output.clone());
+            }
         }
+    }
+    if let Some((_, verdict)) = opening {
+        assert_verdict(verdict, &first_pass.expect("no test has passed"));
     }
 }
 
