@@ -128,7 +128,9 @@ fn a_replica_that_gets_no_requests_is_only_a_warning() {
 fn a_refusal_or_a_silent_node_is_no_evidence_about_the_url() {
     let mut site = Site::new(&[]);
     let request = Request::new(site.objects["Pod/traefik"].downcast_ref().unwrap(), 8000, &ROOT.parse().unwrap());
-    site.facts.insert(request, Err(Status::failed_precondition("the agent of node n1 cannot be reached")));
+    let silent = Status::failed_precondition("the agent of node n1 cannot be reached");
+    let silent = trellis_proto::status::with_subreason(&silent, trellis_proto::api::Subreason::NodeUnreachable);
+    site.facts.insert(request, Err(silent));
     site.says(ROOT, "which runs pod traefik, does not answer");
     site.says("http://shop.test:9999/", "has no port 9999");
     site.facts.insert(List::new(Resource::Ingress, ""), Err(Status::permission_denied("")));

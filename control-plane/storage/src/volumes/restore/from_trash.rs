@@ -193,7 +193,10 @@ mod tests {
 
     #[test]
     fn a_full_volume_is_explained_by_its_limit() {
-        for (errno, is_limited, names_limit) in [(28, true, true), (28, false, false), (5, true, false)] {
+        use trellis_proto::api::Subreason::{DiskFull, Unspecified};
+        for (subreason, is_limited, names_limit) in
+            [(DiskFull, true, true), (DiskFull, false, false), (Unspecified, true, false)]
+        {
             let mut annotations =
                 json!({storage::PROVISIONED_BY: storage::LOCAL_PROVISIONER, storage::SELECTED_NODE: "n1"});
             if is_limited {
@@ -202,7 +205,7 @@ mod tests {
             let object = json!({"metadata": {"name": "pv", "annotations": annotations},
                 "spec": {"capacity": {"storage": "8Mi"}, "claimRef": {"namespace": "shop", "name": "db"}}});
             let volume = Volume { revision: 0, object: serde_json::from_value(object).unwrap() };
-            let status = tonic::Status::internal(std::io::Error::from_raw_os_error(errno).to_string());
+            let status = trellis_proto::status::with_subreason(&tonic::Status::internal("cannot write"), subreason);
             let text = explain_size_limit(AgentError::Replied(status).into(), "e1", &volume).to_string();
             assert_eq!(text.contains("claim db, which is limited to 8Mi"), names_limit, "{text}");
         }
