@@ -8,9 +8,9 @@ use k8s_openapi::api::core::v1::Pod;
 use trellis_model::ephemeral::any_container;
 use trellis_shim_protocol::ContainerState;
 
-use crate::runtime::log_file;
 use crate::runtime::shim;
 use crate::state::persist::PodDir;
+use trellis_shim_protocol::log_file;
 
 const FILE_MAX_BYTES: u64 = 4096;
 const LOG_MAX_BYTES: usize = 2048;

@@ -6,7 +6,6 @@ pub mod etc;
 pub mod exec;
 #[cfg(test)]
 pub mod fake_shim;
-pub(crate) mod log_file;
 pub mod netd;
 pub mod program;
 pub mod shim;

@@ -1,7 +1,6 @@
 //! Reading and following a container's log. Following waits on inotify, not on a timer; it continues
 //! across rotation, and ends when the container exits.
 use crate::context::Context;
-use crate::runtime::log_file::{self, files, format, parse};
 use crate::state::persist::PodDir;
 use crate::state::registry::{ContainerView, PodView};
 use jiff::{SignedDuration, Timestamp};
@@ -18,6 +17,7 @@ use std::{
 use tokio::{io::unix::AsyncFd, sync::mpsc::Sender};
 use tonic::Status;
 use trellis_proto::api::{LogChunk, LogsRequest};
+use trellis_shim_protocol::log_file::{self, files, format, parse};
 
 const CHUNK_BYTES: usize = 32 * 1024;
 /// Read at a time, at most, while nothing of it was asked for: a millisecond.

@@ -92,14 +92,13 @@ fn template(value: &str) -> Result<Output, String> {
     Template::parse(text).map(Output::Found)
 }
 
+const MAX_TEMPLATE_BYTES: u64 = 1 << 20;
+
 fn template_file(value: &str) -> Result<Output, String> {
     let path = value.strip_prefix("jsonpath-file=").filter(|path| !path.is_empty());
     let path = path.ok_or("expected a file, as in jsonpath-file=template.txt")?;
-    let text = match crate::manifest::read_file(path.as_ref()) {
-        Ok(input) => input.text,
-        Err(CliError::Local(why)) => return Err(why),
-        Err(other) => return Err(other.to_string()),
-    };
+    let text = trellis_proto::text::read_file(path.as_ref(), MAX_TEMPLATE_BYTES);
+    let text = text.map_err(|error| format!("{path}: {error}"))?;
     if text.trim().is_empty() {
         return Err(format!("{path} is empty"));
     }

@@ -21,6 +21,7 @@ pub mod codec;
 pub mod defaults;
 pub mod home;
 pub mod launch;
+pub mod log_file;
 pub mod pid_target;
 pub mod records;
 pub mod seccomp;

@@ -60,7 +60,7 @@ async fn within<T>(future: impl Future<Output = T>) -> T {
 async fn any_number_of_watches_advance_by_one_member_together() {
     let failures: [fn() -> BoxStream<'static, Item>; 4] = [
         || then_silent(vec![bookmark(7), unavailable()]),
-        || then_silent(vec![bookmark(7), Err(Status::unknown("h2 protocol error"))]),
+        || then_silent(vec![bookmark(7), Err(Status::from_error(Box::new(std::io::Error::other("reset"))))]),
         || stream::iter([bookmark(7)]).boxed(),
         || then_silent(vec![bookmark(7)]),
     ];
