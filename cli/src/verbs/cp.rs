@@ -261,6 +261,12 @@ fn unpack(from: impl Read, to: &Path, is_named: bool) -> io::Result<()> {
                 }
                 written.add(&at, |partial| entry.unpack(partial).map(drop))?;
             }
+            _ if at == to => {
+                let source = output::escaped(&path.to_string_lossy());
+                return Err(io::Error::other(format!(
+                    "{source} is not a regular file or directory; nothing was copied"
+                )));
+            }
             _ => eprintln!(
                 "Warning: skipping {}: not a regular file or directory",
                 output::escaped(&path.to_string_lossy())
@@ -394,6 +400,18 @@ mod tests {
         assert!(unpack(&archive[..512 + 3], &to, true).is_err());
         assert_eq!(fs::read_to_string(&to).unwrap(), "old");
         assert_eq!(fs::read_dir(temporary.path()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn a_source_that_would_be_skipped_is_an_error() {
+        let mut archive = Builder::new(Vec::new());
+        let mut header = tar::Header::new_gnu();
+        header.set_entry_type(EntryType::Symlink);
+        header.set_size(0);
+        archive.append_link(&mut header, "link", "target").unwrap();
+        let to = tempfile::tempdir().unwrap();
+        let error = unpack(&*archive.into_inner().unwrap(), &to.path().join("copy"), true).unwrap_err();
+        assert!(error.to_string().ends_with("nothing was copied"), "{error}");
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! `exec`: run a command in a container, with or without a terminal; its exit code is ours.
 
 use std::io::{self, IsTerminal, Read};
+use std::sync::{Arc, OnceLock};
 
 use futures::StreamExt as _;
 use tokio::sync::mpsc;
@@ -133,9 +134,11 @@ pub(crate) async fn converse(
     let (mut pods, requests) = (conn.pods(), ReceiverStream::new(rx));
     let mut replies = if attaches { pods.attach(requests).await? } else { pods.exec(requests).await? }.into_inner();
     let raw = if tty { RawMode::enter().ok() } else { None };
+    let read_error = Arc::new(OnceLock::new());
     if let Some(input) = input {
         let tx = tx.clone();
-        std::thread::spawn(move || pump(input, tty, &tx));
+        let read_error = Arc::clone(&read_error);
+        std::thread::spawn(move || pump(input, tty, &tx, &read_error));
     }
     if tty {
         tokio::spawn(pump_size(tx.clone()));
@@ -154,6 +157,9 @@ pub(crate) async fn converse(
     }
     drop(raw);
     drop(tx);
+    if let Some(error) = read_error.get() {
+        return Err(CliError::Local(format!("cannot read the input, so the process got only part of it: {error}")));
+    }
     code.ok_or_else(|| CliError::Local("the connection closed before the process exited".into()))
 }
 
@@ -166,14 +172,19 @@ fn interrupted(status: tonic::Status) -> CliError {
 }
 
 /// Reads on a thread of its own: a read of stdin cannot be cancelled, and the process must end
-/// without it.
-fn pump(mut from: Input, tty: bool, tx: &mpsc::Sender<ExecInput>) {
+/// without it. A failed read ends the input, and is in `read_error` before the process can notice that.
+fn pump(mut from: Input, tty: bool, tx: &mpsc::Sender<ExecInput>, read_error: &OnceLock<io::Error>) {
     let mut buffer = vec![0; STREAM_CHUNK_BYTES];
     loop {
         let input = match from.read(&mut buffer) {
             Err(e) if e.kind() == std::io::ErrorKind::Interrupted => continue,
             // The standard library reads Ctrl-Z on a console as the end of the input.
             Ok(0) if tty && cfg!(windows) => Sent::Stdin(b"\x1a"[..].into()),
+            // A terminal that is closed reports an error.
+            Err(error) if !tty => {
+                read_error.get_or_init(|| error);
+                Sent::StdinEof(true)
+            }
             Ok(0) | Err(_) => Sent::StdinEof(true),
             Ok(n) => Sent::Stdin(buffer[..n].to_vec().into()),
         };
@@ -212,6 +223,15 @@ mod tests {
     struct P {
         #[command(flatten)]
         a: Args,
+    }
+
+    #[test]
+    fn input_that_cannot_be_read_is_not_taken_for_empty() {
+        let (tx, mut rx) = mpsc::channel(QUEUE);
+        let read_error = OnceLock::new();
+        pump(Box::new(std::fs::File::open("/").unwrap()), false, &tx, &read_error);
+        assert_eq!(read_error.get().map(io::Error::kind), Some(io::ErrorKind::IsADirectory));
+        assert_eq!(rx.try_recv().unwrap().input, Some(Sent::StdinEof(true)));
     }
 
     #[test]

@@ -64,7 +64,8 @@ impl<K: Typed> Api<K> {
 
 impl<K: DeserializeOwned> Api<K> {
     /// Any kind, as [`serde_json::Value`] or as a type of the caller's. For a custom kind, the key's `group` is its
-    /// `apiVersion`. An empty `namespace` means all, and `name` stays empty.
+    /// `apiVersion`. An empty `namespace` means all. To create or replace objects, the type must also have the fields
+    /// `apiVersion` and `kind`.
     ///
     /// Unlike [`Api::namespaced`], this does not link the decoders of all built-in kinds into the program.
     pub fn dynamic(connection: &Connection, key: ObjectKey) -> Self {
@@ -93,13 +94,13 @@ impl<K> Api<K> {
         Self { connection: connection.clone(), key, decode, query: ListRequest::default(), timeout: DEFAULT_TIMEOUT }
     }
 
-    /// Narrows lists and watches by a selector such as `app=web,tier in (a,b)`.
+    /// Sets the label selector of lists and watches, such as `app=web,tier in (a,b)`.
     pub fn labels(mut self, selector: &str) -> Self {
         self.query.label_selector = selector.to_owned();
         self
     }
 
-    /// Narrows lists and watches by a selector such as `spec.nodeName=n1`.
+    /// Sets the field selector of lists and watches, such as `spec.nodeName=n1`.
     pub fn fields(mut self, selector: &str) -> Self {
         self.query.field_selector = selector.to_owned();
         self

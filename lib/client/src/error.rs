@@ -13,8 +13,8 @@ pub enum Error {
     /// The object, or its Namespace, does not exist.
     #[error("{} not found", .0.object)]
     NotFound(Failure),
-    /// The object has changed since it was read, or another precondition does not hold.
-    #[error("{} was changed concurrently", .0.object)]
+    /// The object has changed since it was read, another field manager owns a field, or a precondition does not hold.
+    #[error("{0}")]
     Conflict(Failure),
     /// The name is taken.
     #[error("{0}")]

@@ -6,7 +6,7 @@
 //! ```toml
 //! [dependencies]
 //! trellis-client = { path = "../trellis/lib/client" }
-//! futures = "0.3"
+//! futures = { version = "0.3", default-features = false }
 //! serde = { version = "1", features = ["derive"] }
 //! serde_json = "1"
 //! tokio = { version = "1", features = ["macros", "rt-multi-thread", "time"] }

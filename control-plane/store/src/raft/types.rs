@@ -178,8 +178,8 @@ pub trait LeaderHooks: Send + Sync + 'static {
 /// Why a proposal has no outcome.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum ProposeError {
-    /// It was certainly not applied: try again.
-    #[error("no leader could take the write ({reason}); nothing was written, try again")]
+    /// This attempt was certainly not applied. The member cannot know whether the client has made another.
+    #[error("no leader could take the write ({reason}); an earlier attempt may still take effect, so check first")]
     Unavailable {
         /// How long it was tried.
         waited_millis: u64,

@@ -36,7 +36,7 @@ pub struct Written<K = Value> {
 pub struct Deleted<K = Value> {
     /// The object's last state.
     pub object: K,
-    /// False while a grace period or a finalizer keeps the object.
+    /// False while a grace period or a finalizer keeps the object. A dry run tells what would happen.
     pub is_gone: bool,
 }
 
@@ -243,7 +243,10 @@ async fn send_once(connection: &Connection, chan: Chan, request: ManagedWriteReq
 }
 
 fn delete_request(key: ObjectKey, params: &DeleteParams) -> Result<DeleteRequest, Error> {
-    // On the wire, 0 means no precondition.
+    // On the wire, an empty UID or the revision 0 means no precondition.
+    if params.preconditions.uid.as_deref() == Some("") {
+        return Err(Error::new(&key, Status::invalid_argument("the UID of the precondition is empty")));
+    }
     let revision = match &params.preconditions.resource_version {
         None => 0,
         Some(version) => {
@@ -291,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn a_malformed_resource_version_never_deletes_unconditionally() {
+    fn a_malformed_precondition_never_deletes_unconditionally() {
         let request = |version: &str| {
             let preconditions = Preconditions { uid: None, resource_version: Some(version.to_owned()) };
             delete_request(ObjectKey::default(), &DeleteParams { preconditions, ..DeleteParams::default() })
@@ -300,5 +303,7 @@ mod tests {
         for version in ["", "0", "x"] {
             assert!(matches!(request(version), Err(Error::Invalid(_))), "{version:?}");
         }
+        let no_uid = DeleteParams { preconditions: Preconditions::uid(""), ..DeleteParams::default() };
+        assert!(matches!(delete_request(ObjectKey::default(), &no_uid), Err(Error::Invalid(_))));
     }
 }
