@@ -23,6 +23,9 @@ pub(super) const ADVERTISE_TICKS: u32 = 2;
 pub(super) const SILENCE_TICKS: u32 = 15;
 /// Candidates wait up to this much longer, each by its weight, so that usually only one takes over.
 const SPREAD_TICKS: u64 = 4;
+/// The successor of a holder that still serves waits this long before it moves the clients. If two take over at once,
+/// the loser yields meanwhile; connections that had started through it would be reset.
+const CONTEST_TICKS: u32 = 2;
 /// How long an ineligible holder waits for a successor.
 pub(super) const HANDOVER_TICKS: u32 = 14;
 /// How long the others wait for a holder whose netd restarts.
@@ -100,6 +103,8 @@ enum State {
     Holder {
         undisputed: u32,
         ineligible: u32,
+        /// What is left of [`CONTEST_TICKS`].
+        contest: u32,
     },
     /// It says once that it has let go, which makes the winner announce itself to this node's clients.
     Yielding {
@@ -188,12 +193,18 @@ impl Election {
                 *better = if worse.is_some() { *better + 1 } else { 0 };
                 let is_vacant = *silent > self.silence_limit + delay && priority != Priority::Ineligible;
                 if is_vacant || worse.is_some_and(|holder| *better > holder.priority.grace_ticks() + delay) {
-                    self.state = State::Holder { undisputed: 0, ineligible: 0 };
+                    let is_served = !is_vacant && worse.is_some_and(|holder| holder.priority >= Priority::ShuttingDown);
+                    let contest = if is_served { CONTEST_TICKS } else { 0 };
+                    self.state = State::Holder { undisputed: 0, ineligible: 0, contest };
                     return self.on_tick();
                 }
                 Output::default()
             }
-            State::Holder { undisputed, ineligible } => {
+            State::Holder { contest, .. } if *contest > 0 => {
+                *contest -= 1;
+                Output { advertise: Some(priority), urgent: true, announce: false }
+            }
+            State::Holder { undisputed, ineligible, .. } => {
                 *ineligible = if priority == Priority::Ineligible { *ineligible + 1 } else { 0 };
                 if *ineligible > HANDOVER_TICKS {
                     self.state = State::Standby { holder: None, silent: 0, better: 0 };

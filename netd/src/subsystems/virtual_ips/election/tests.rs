@@ -108,6 +108,33 @@ fn a_handover_leaves_no_gap() {
 }
 
 #[test]
+fn of_two_successors_only_the_winner_moves_the_clients() {
+    let tied = |(a, b): &(usize, usize)| started(*a).delay_ticks() == started(*b).delay_ticks();
+    let (a, b) = (0..NODES).flat_map(|a| (0..a).map(move |b| (a, b))).find(tied).expect("fewer delays than nodes");
+    let leaving = (0..NODES).find(|node| ![a, b].contains(node)).expect("a third node");
+    let mut lan = Lan::settled();
+    let set =
+        |lan: &mut Lan, nodes: &[usize], priority| nodes.iter().for_each(|n| lan.nodes[*n].set_priority(priority));
+    set(&mut lan, &Vec::from_iter(0..NODES), Priority::Ineligible);
+    set(&mut lan, &[leaving], Priority::Ready);
+    lan.run(100);
+    set(&mut lan, &[leaving], Priority::ShuttingDown);
+    set(&mut lan, &[a, b], Priority::Ready);
+    let winner = if lan.nodes[a].own > lan.nodes[b].own { a } else { b };
+    let mut moved_to = Vec::new();
+    for _ in 0..50 {
+        let before = lan.holders();
+        lan.run(1);
+        if lan.holders().iter().any(|holder| !before.contains(holder)) {
+            assert_eq!(lan.arp_caches[leaving], Some(leaving), "the takeover itself moves no client");
+        }
+        moved_to.extend(lan.arp_caches[leaving].filter(|node| *node != leaving));
+    }
+    moved_to.dedup();
+    assert_eq!(moved_to, [winner]);
+}
+
+#[test]
 fn losing_the_control_plane_moves_nothing_unless_others_still_have_it() {
     let mut lan = Lan::settled();
     let first = lan.holder();
