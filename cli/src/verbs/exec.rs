@@ -99,7 +99,7 @@ pub(crate) async fn interact(session: &Session, mut start: ExecStart) -> Result<
     let tty = start.tty;
     start.size = if tty { terminal::size() } else { None };
     let mut print = output::write;
-    let input = start.stdin.then(|| Box::new(io::stdin()) as Input);
+    let input = start.stdin.then(own_input).transpose().map_err(CliError::local)?;
     let conversation = converse(session, start, input, &mut print);
     if !tty {
         return conversation.await;
@@ -114,6 +114,18 @@ pub(crate) async fn interact(session: &Session, mut start: ExecStart) -> Result<
 
 /// What a command reads.
 pub(crate) type Input = Box<dyn Read + Send>;
+
+/// The standard library's handle takes a descriptor that is not open for reading for an empty one.
+#[cfg(unix)]
+fn own_input() -> io::Result<Input> {
+    let descriptor = std::os::fd::AsFd::as_fd(&io::stdin()).try_clone_to_owned()?;
+    Ok(Box::new(std::fs::File::from(descriptor)))
+}
+
+#[cfg(not(unix))]
+fn own_input() -> io::Result<Input> {
+    Ok(Box::new(io::stdin()))
+}
 
 /// Runs `start.command`, or attaches if it is empty, and returns the exit code. Remote stderr goes to ours.
 pub(crate) async fn converse(
