@@ -311,7 +311,7 @@ impl Written {
 
     fn refuse_second_name(&mut self, path: &Path) -> io::Result<()> {
         for name in self.unresolved.drain(..) {
-            // A file that somebody has moved away meanwhile cannot be overwritten.
+            // A file that was moved meanwhile cannot be overwritten.
             if let Ok(canonical) = fs::canonicalize(&name) {
                 self.resolved.insert(canonical, name);
             }

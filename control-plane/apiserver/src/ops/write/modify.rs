@@ -1,4 +1,4 @@
-//! Changing a stored object: read, edit, admit, put on condition that nobody was faster.
+//! Changing a stored object: read, edit, admit, and write unless it has changed.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use crate::ops::{
     custom, encode, scale,
 };
 
-/// What somebody wants an object to become, given what it is.
+/// Computes an object's new state from its current one.
 pub(super) trait Edit: Send + Sync {
     /// The wanted object, and warnings about it.
     fn edit(&self, old: &AnyObject) -> Result<(AnyObject, Vec<String>), ApiError>;
@@ -207,7 +207,7 @@ impl Ops {
         Ok((settled, warnings))
     }
 
-    /// One try to write; `None`: somebody was faster.
+    /// One attempt to write; `None` after a concurrent write.
     async fn try_write(
         &self,
         write: Write,
