@@ -344,7 +344,7 @@ impl Engine {
         if self.api_answered.take_if(|at| at.elapsed() >= API_FRESH).is_some() {
             self.notify(Change::Liveness);
         }
-        self.pods.on_tick();
+        self.pods.on_tick(Instant::now());
     }
 
     fn on_list(&mut self, kind: Kind, revision: u64, objects: &[Incoming]) {
