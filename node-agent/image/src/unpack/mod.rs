@@ -82,14 +82,6 @@ pub enum UnpackError {
         /// Where it points.
         target: String,
     },
-    /// No longer returned: device nodes are created, or replaced by empty files.
-    #[error("entry {entry:?} is a {kind}: an image cannot contain one outside /dev")]
-    Device {
-        /// Path of the entry.
-        entry: String,
-        /// Block or character device.
-        kind: &'static str,
-    },
     /// A tar type that layers do not have.
     #[error("entry {entry:?} has the unknown tar type {kind:?}")]
     UnknownType {
@@ -98,12 +90,6 @@ pub enum UnpackError {
         /// The type byte.
         kind: char,
     },
-    /// No longer returned: sparse files are unpacked.
-    #[error("entry {entry:?} is a sparse file in an unsupported format: create the archive without --sparse")]
-    Sparse {
-        /// Path of the entry.
-        entry: String,
-    },
     /// A header is invalid, or contradicts an earlier entry.
     #[error("entry {entry:?} cannot be unpacked: {what}")]
     Conflict {
@@ -111,14 +97,6 @@ pub enum UnpackError {
         entry: String,
         /// Which.
         what: String,
-    },
-    /// No longer returned: such attributes are skipped.
-    #[error("entry {entry:?} sets the attribute {name:?}, which is not allowed in an image")]
-    Attribute {
-        /// Path of the entry.
-        entry: String,
-        /// Name of the attribute.
-        name: String,
     },
     /// Decompresses to more than allowed.
     #[error(
