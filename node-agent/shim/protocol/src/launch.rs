@@ -94,3 +94,30 @@ pub fn launch(
 pub fn cgroup_path(uid: &str) -> String {
     format!("trellis/pod{uid}")
 }
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::fs;
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+
+    /// A dynamically linked test calls `posix_spawn` either way, so this checks the condition for a static program.
+    #[test]
+    fn the_shim_is_spawned_without_a_change_of_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let program = dir.path().join("shim");
+        let config = SandboxConfig::new("u1", dir.path(), "pod");
+        let missing = launch(&program, None, &config, None).err().unwrap();
+        let is_missing =
+            matches!(&missing, LaunchError::Spawn { source, .. } if source.kind() == io::ErrorKind::NotFound);
+        assert!(is_missing, "{missing}");
+
+        fs::write(&program, "#!/bin/sh\necho \"$* in $(pwd -P)\" >&2\nexit 1\n").unwrap();
+        fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
+        let failed = launch(&program, None, &config, None).err().unwrap();
+        let own_dir = std::env::current_dir().unwrap();
+        assert_eq!(failed.to_string(), format!("shim of pod u1 did not start: run in {}", own_dir.display()));
+    }
+}
