@@ -359,7 +359,10 @@ pub enum Effect {
     /// Take the object out of the API with grace 0.
     DeleteFromApi,
     /// Write what must survive the agent's death, before the effects that follow.
-    Persist,
+    Persist {
+        /// It must also survive a power cut, or a container or Pod that has finished would run again.
+        sync: bool,
+    },
     /// The status may have changed.
     ReportStatus,
     /// Tell people.

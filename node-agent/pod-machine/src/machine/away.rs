@@ -1,7 +1,7 @@
 //! What an agent that was killed, or away, makes up for when it is back.
 #![allow(clippy::unwrap_used, missing_docs)]
 use super::{
-    tests::{acts, ask, at, attached, cleanup, exit, exited, image, ready, running, start, started},
+    tests::{acts, ask, at, attached, cleanup, exit, exited, image, plan, ready, running, start, started, up},
     *,
 };
 use crate::{
@@ -160,11 +160,74 @@ fn a_finished_pod_is_cleaned_up_though_the_agent_was_killed_meanwhile() {
 #[test]
 fn nothing_is_written_of_a_pod_whose_files_go() {
     let mut m = running(RestartPolicy::Always);
-    let mut writes = |event| m.on_event(event, at(1.0)).contains(&Effect::Persist);
+    let mut writes = |event| m.on_event(event, at(1.0)).contains(&Effect::Persist { sync: false });
     assert!(writes(Event::Delete { grace: Duration::from_secs(30) }) && writes(exited("a", 0, 0, 1.0)));
     assert!(writes(Event::NetworkDetached), "before the cleanup that follows");
     let busy = Event::TeardownFailed { message: "busy".into() };
     for event in [busy, Event::Tick, Event::CleanedUp, Event::ApiDeleted] {
         assert!(!writes(event.clone()), "{event:?}");
+    }
+}
+
+/// Whether the event's write of the state is synced, or `None` if it writes nothing.
+fn syncs(m: &mut Machine, event: Event) -> Option<bool> {
+    match m.on_event(event, at(1.0)).first() {
+        Some(Effect::Persist { sync }) => Some(*sync),
+        _ => None,
+    }
+}
+
+/// A machine whose main containers "a" and "b" run, and whose starts were not synced.
+fn two_running(restart: RestartPolicy) -> Machine {
+    let (mut m, _) = up(plan(restart, &[("a", Role::Main), ("b", Role::Main)]));
+    for name in ["a", "b"] {
+        assert_eq!(syncs(&mut m, ready(name)), Some(false));
+        assert_ne!(syncs(&mut m, started(name, 0, 0.0)), Some(true));
+    }
+    m
+}
+
+#[test]
+fn an_exit_is_synced_only_if_it_is_final() {
+    for (restart, code, is_final) in [
+        (RestartPolicy::Never, 0, true),
+        (RestartPolicy::Never, 1, true),
+        (RestartPolicy::OnFailure, 0, true),
+        (RestartPolicy::OnFailure, 1, false),
+        (RestartPolicy::Always, 0, false),
+    ] {
+        let mut m = two_running(restart);
+        assert_eq!(syncs(&mut m, exited("a", 0, code, 1.0)), Some(is_final), "{restart:?} {code}");
+        assert_eq!(m.phase(), Phase::Running);
+    }
+}
+
+#[test]
+fn a_final_exit_is_synced_once_and_so_is_the_end_of_the_pod() {
+    let (mut m, _) = up(plan(RestartPolicy::Never, &[("i", Role::Init), ("a", Role::Main)]));
+    m.on_event(ready("i"), at(0.0));
+    m.on_event(started("i", 0, 0.0), at(0.0));
+    assert_eq!(syncs(&mut m, exited("i", 0, 0, 1.0)), Some(true));
+    assert_eq!(syncs(&mut m, ready("a")), Some(false));
+    m.on_event(started("a", 0, 1.0), at(1.0));
+    assert_eq!(syncs(&mut m, exited("a", 0, 0, 1.0)), Some(true));
+    assert_eq!(m.phase(), Phase::Succeeded);
+}
+
+#[test]
+fn a_final_exit_that_could_not_be_written_is_synced_with_the_next_write() {
+    let mut m = two_running(RestartPolicy::Never);
+    m.on_event(exited("a", 0, 0, 1.0), at(1.0));
+    assert_eq!(syncs(&mut m, Event::Tick), None);
+    m.not_saved();
+    assert_eq!(syncs(&mut m, Event::Tick), Some(true));
+}
+
+#[test]
+fn the_exits_of_a_deleted_pod_are_not_synced() {
+    let mut m = two_running(RestartPolicy::Never);
+    assert_eq!(syncs(&mut m, Event::Delete { grace: Duration::from_secs(30) }), Some(false));
+    for name in ["a", "b"] {
+        assert_eq!(syncs(&mut m, exited(name, 0, 0, 1.0)), Some(false));
     }
 }

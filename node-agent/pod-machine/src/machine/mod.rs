@@ -133,6 +133,8 @@ pub struct Machine {
     /// The Pod's files are being removed, or are: nothing is written any more, or they would come back.
     cleared: bool,
     last_persisted: Option<recover::Persisted>,
+    /// [`Self::final_exits`] as of `last_persisted`.
+    persisted_final_exits: usize,
 }
 
 impl Machine {
@@ -180,6 +182,7 @@ impl Machine {
             gone: false,
             cleared: false,
             last_persisted: None,
+            persisted_final_exits: 0,
         }
     }
 
@@ -195,13 +198,21 @@ impl Machine {
         if self.last_persisted.as_ref() != Some(&snapshot) && !cleared {
             // Before the effects: a start must be on disk before it happens, or its exit code
             // would belong to nobody after a crash of the agent.
-            out.insert(0, Effect::Persist);
+            out.insert(0, Effect::Persist { sync: self.needs_sync() });
             self.last_persisted = Some(snapshot);
+            self.persisted_final_exits = self.final_exits();
         }
         if !tick || !out.is_empty() {
             out.push(Effect::ReportStatus);
         }
         out
+    }
+
+    fn needs_sync(&self) -> bool {
+        let has_finished = matches!(self.phase(), Phase::Succeeded | Phase::Failed);
+        let has_new_final_exit = self.final_exits() > self.persisted_final_exits;
+        // The files of a deleted Pod are about to be removed, which would have to wait for the sync.
+        (has_finished || has_new_final_exit) && !self.is_removing()
     }
 
     fn record(&mut self, event: Event, now: Now, out: &mut Vec<Effect>) {

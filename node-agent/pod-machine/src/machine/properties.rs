@@ -113,7 +113,7 @@ impl World {
                 }
                 Effect::Note(_)
                 | Effect::ReportStatus
-                | Effect::Persist
+                | Effect::Persist { .. }
                 | Effect::StopProbes { .. }
                 | Effect::StartProbe { .. } => {}
                 Effect::Stop { .. } => {}

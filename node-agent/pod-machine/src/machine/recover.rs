@@ -234,6 +234,7 @@ impl Machine {
     /// missing for good, and a Pod that has finished would run once more.
     pub fn not_saved(&mut self) {
         self.last_persisted = None;
+        self.persisted_final_exits = 0;
     }
 
     /// The snapshot that `Effect::Persist` asks to be written.

@@ -51,7 +51,9 @@ pub(super) fn exit(code: i32, secs: f64) -> Exit {
 pub(super) fn acts(effects: Vec<Effect>) -> Vec<Effect> {
     effects
         .into_iter()
-        .filter(|e| !matches!(e, Effect::Note(_) | Effect::ReportStatus | Effect::Persist | Effect::StopProbes { .. }))
+        .filter(|e| {
+            !matches!(e, Effect::Note(_) | Effect::ReportStatus | Effect::Persist { .. } | Effect::StopProbes { .. })
+        })
         .collect()
 }
 

@@ -341,14 +341,8 @@ impl Worker {
         let started = self.machine.running().find(|(c, _)| c.id == id).and_then(|(c, _)| c.running_since());
         let mut exit = shim::exit(exit, None, message);
         exit.started = started;
-        let final_exits = self.machine.final_exits();
         // Persisted by the machine's first effect; only then may the shim forget it.
         self.feed(Event::Exited { container, attempt, id: id.to_owned(), exit });
-        // That effect syncs only the end of the whole Pod.
-        let pod_goes_on = !self.machine.has_stopped() && !self.machine.is_removing();
-        if pod_goes_on && self.machine.final_exits() > final_exits {
-            self.keep_end();
-        }
         self.ids.remove(id);
         let (shim, id, folder) = (self.shim.clone(), id.to_owned(), self.dir.containers());
         self.tasks.spawn(async move {

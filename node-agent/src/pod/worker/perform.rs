@@ -4,7 +4,6 @@ use super::{
         devices,
         event::{Effect, Event, ProbeKind, Retry, StopKind},
         handback,
-        machine::Phase,
         steps::{self, hooks::Instance, probe, runtime_class::Handler, volumes},
         stop_report,
     },
@@ -85,15 +84,14 @@ impl Worker {
             Effect::DetachNetwork => self.detach(),
             Effect::Cleanup { keep_logs, keep_volumes } => self.cleanup(keep_logs, keep_volumes),
             Effect::DeleteFromApi => self.step(steps::delete_from_api),
-            Effect::Persist if self.silent => {}
-            Effect::Persist => {
+            Effect::Persist { .. } if self.silent => {}
+            Effect::Persist { sync } => {
                 if let Err(error) = self.dir.save_state(&self.machine) {
                     tracing::error!(pod = %self.label(), %error, "cannot save the Pod's state; an agent restart \
                         may lose exit codes");
                     self.machine.not_saved();
                 }
-                // What is deleted has no end to keep: its files go, and would wait for the disk.
-                if matches!(self.machine.phase(), Phase::Succeeded | Phase::Failed) && !self.machine.is_removing() {
+                if sync {
                     self.keep_end();
                 }
             }
@@ -340,7 +338,7 @@ impl Worker {
     }
 
     /// Syncs the state, so that a Pod or a container that has finished does not run again after a power cut.
-    pub(super) fn keep_end(&mut self) {
+    fn keep_end(&mut self) {
         let (keeper, label) = (self.keeper.clone(), self.label());
         self.tasks.spawn(async move {
             if let Err(error) = keeper.keep_state().await {
