@@ -86,9 +86,10 @@ pub fn enter(spec: &NodeSpec) -> Result<()> {
     for tree in &trees {
         mount_system_tree(tree, &whiteouts, &layers, &root)?;
     }
-    bind_folders(spec, &node, &root)?;
+    // In a machine's order: the runtime reads the mount table up to the cgroups, several times for each container.
     own_places(&root)?;
     mount_cgroups(&root, &hierarchies)?;
+    bind_folders(spec, &node, &root)?;
 
     chdir(&root).map_err(Error::errno("enter the node's root"))?;
     pivot_root(".", ".").map_err(Error::errno("pivot to the node's root"))?;
