@@ -105,6 +105,10 @@ pub fn through_any_member(cluster: &mut Cluster) -> Outcome {
     child.0.stdout.take().unwrap().read_to_string(&mut back).unwrap();
     writer.join().unwrap().unwrap();
     assert!(back == long, "{} bytes of {} came back", back.len(), long.len());
+    let write_only = fs::File::options().write(true).open("/dev/null").unwrap();
+    let unread = run(cluster.trellis_command(&["exec", "-i", pod, "--", "cat"]).stdin(write_only), LIMIT);
+    assert_eq!(unread.code, 1, "{unread:?}");
+    assert!(unread.stderr.contains("cannot read the input"), "{unread:?}");
 
     let (mut forward, port) = port_forward(cluster, &format!("pod/{pod}"), web::PORT);
     for _ in 0..3 {
