@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
-use serde_json::Value;
+use futures::StreamExt;
+use serde_json::{Value, json};
 use tokio::time::Instant;
-use trellis_client::{DeleteParams, PropagationPolicy};
+use trellis_client::{DeleteParams, Deleted, PropagationPolicy};
 
 use super::choice::Choice;
+use super::concurrent::{self, Subject};
 use super::until::{self, Awaited};
 use super::{DryRun, Failures};
 use crate::duration;
@@ -113,14 +115,15 @@ pub(crate) async fn run(session: Session, args: Args) -> Result<(), CliError> {
         eprintln!("Warning: --namespace does not limit the deletion of cluster-scoped objects");
     }
     let mut leaving = Vec::new();
-    for (kind, namespace, name) in victims {
-        let api = session.api(kind, &namespace)?;
-        match session.run(api.delete(&name, &how)).await {
+    let mut results = concurrent::calls(&victims, subject, |(kind, object)| one(&session, *kind, object, &how));
+    while let Some(((kind, object), result)) = results.next().await {
+        let (namespace, name) = identity(object);
+        match result {
             Ok(deleted) => {
-                output::print(&args.report(kind, &namespace, &name))?;
+                output::print(&args.report(*kind, namespace, name))?;
                 if !deleted.is_gone && !args.dry_run.is_on() {
                     let uid = deleted.object["metadata"]["uid"].as_str().unwrap_or_default();
-                    leaving.push(Awaited::new(kind, &namespace, &name, uid));
+                    leaving.push(Awaited::new(*kind, namespace, name, uid));
                 }
             }
             Err(e) if args.may_be_gone() && e.is_not_found() => {}
@@ -137,6 +140,17 @@ pub(crate) async fn run(session: Session, args: Args) -> Result<(), CliError> {
         }
     }
     failures.end()
+}
+
+/// Roles and bindings are deleted strictly in order: a later one may be what permits deleting the earlier ones.
+fn subject((kind, object): &Victim) -> Subject<'_> {
+    Subject::of(*kind, object).alone_if(kind.group() == Kind::ROLE.group())
+}
+
+async fn one(session: &Session, kind: Kind, object: &Value, how: &DeleteParams) -> Result<Deleted<Value>, CliError> {
+    let (namespace, name) = identity(object);
+    let api = session.api(kind, namespace)?;
+    session.run(api.delete(name, how)).await
 }
 
 fn deletion(args: &Args) -> Result<DeleteParams, CliError> {
@@ -164,15 +178,11 @@ fn deletion(args: &Args) -> Result<DeleteParams, CliError> {
     Ok(DeleteParams { grace_period_seconds: grace, propagation_policy, dry_run, ..DeleteParams::default() })
 }
 
-/// Kind, namespace and name.
-type Victim = (Kind, String, String);
+/// An object, of which only the namespace and the name may be known.
+type Victim = (Kind, Value);
 
 /// What is to go, and why some of the manifests name nothing that could.
 async fn victims(session: &Session, args: &Args) -> Result<(Vec<Victim>, Vec<CliError>), CliError> {
-    let id = |kind: Kind, o: &Value| {
-        let (ns, name) = identity(o);
-        (kind, ns.to_owned(), name.to_owned())
-    };
     let choice = args.choice();
     if !args.source.is_empty() {
         choice.of_manifests(&args.resources)?;
@@ -180,7 +190,7 @@ async fn victims(session: &Session, args: &Args) -> Result<(Vec<Victim>, Vec<Cli
             manifest::load("delete", &args.source, session, Validate::Ignore).await?;
         // Last: it is emptied as soon as it is to go, and what is in it would not be found any more.
         manifests.sort_by_key(|m| m.kind == Kind::NAMESPACE);
-        return Ok((manifests.iter().map(|m| id(m.kind, &m.object)).collect(), unusable));
+        return Ok((manifests.into_iter().map(|m| (m.kind, m.object)).collect(), unusable));
     }
     let mut out = Vec::new();
     let targets = choice.targets(session, &args.resources).await?;
@@ -189,7 +199,7 @@ async fn victims(session: &Session, args: &Args) -> Result<(Vec<Victim>, Vec<Cli
     }
     for t in targets {
         match t.name {
-            Some(name) => out.push((t.kind, session.namespace.clone(), name)),
+            Some(name) => out.push((t.kind, json!({"metadata": {"namespace": session.namespace, "name": name}}))),
             None => {
                 let query = Query {
                     namespace: session.namespace_for(t.kind, args.all_namespaces),
@@ -198,7 +208,7 @@ async fn victims(session: &Session, args: &Args) -> Result<(Vec<Victim>, Vec<Cli
                     ..Default::default()
                 };
                 let (items, _) = session.list(t.kind, &query).await?;
-                out.extend(items.iter().map(|o| id(t.kind, o)));
+                out.extend(items.into_iter().map(|object| (t.kind, object)));
             }
         }
     }
@@ -229,6 +239,20 @@ mod tests {
         ] {
             let args = P::parse_from(["x"].into_iter().chain(typed.split(' '))).a;
             assert_eq!(deletion(&args).ok().map(|d| d.grace_period_seconds), want, "{typed}");
+        }
+    }
+
+    #[tokio::test]
+    async fn only_roles_and_bindings_are_deleted_one_at_a_time() {
+        for (kind, want) in [(Kind::CONFIG_MAP, 2), (Kind::ROLE_BINDING, 1), (Kind::CLUSTER_ROLE, 1)] {
+            let victims = ["a", "b"].map(|name| (kind, json!({"metadata": {"name": name}})));
+            let started = std::cell::Cell::new(0);
+            let mut results = concurrent::calls(victims.as_slice(), subject, |_| {
+                started.set(started.get() + 1);
+                std::future::ready(Ok::<(), CliError>(()))
+            });
+            assert!(results.next().await.is_some());
+            assert_eq!(started.get(), want, "{kind}");
         }
     }
 

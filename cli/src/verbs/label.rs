@@ -1,16 +1,19 @@
 //! `label` and `annotate`.
 
+use futures::StreamExt;
 use serde_json::{Map, Value, json};
-use trellis_client::Patch;
+use trellis_client::{Patch, PatchParams, Written};
 
 use super::choice::Choice;
+use super::concurrent::{self, Subject};
 use super::printer::Printer;
 use super::{DryRun, Failures, select};
 use crate::error::CliError;
+use crate::kinds::Kind;
 use crate::manifest::Source;
 use crate::output::{self, Output, OutputParser};
 use crate::selector::SelectorFlag;
-use crate::session::{Session, identity};
+use crate::session::{self, Session, identity};
 use crate::target;
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -96,40 +99,68 @@ pub(crate) async fn run(session: Session, args: Args, field: Field) -> Result<()
     let params = args.dry_run.patch_params(&format!("kubectl-{verb}"));
     let mut printer = Printer::new(args.output.as_ref(), args.dry_run);
     let mut failures = Failures::of(&unusable);
-    for (kind, object) in select(&session, &targets, args.selector.as_ref(), &mut failures).await? {
-        let now = &object["metadata"][name];
-        if args.list {
-            for (k, v) in now.as_object().into_iter().flatten() {
+    let objects = select(&session, &targets, args.selector.as_ref(), &mut failures).await?;
+    if args.list {
+        for (_, object) in &objects {
+            for (k, v) in object["metadata"][name].as_object().into_iter().flatten() {
                 output::print(&format!("{k}={}\n", v.as_str().unwrap_or_default()))?;
             }
-            continue;
         }
-        let taken = changes.iter().find(|(k, v)| !v.is_null() && now[k.as_str()].is_string() && now[k.as_str()] != **v);
-        if let Some((k, _)) = taken.filter(|_| !args.overwrite) {
-            let value = now[k.as_str()].as_str().unwrap_or_default();
-            failures.add(&CliError::Local(format!("'{k}' already has a value ({value}), and --overwrite is false")));
-            continue;
-        }
-        let same = changes.iter().all(|(k, v)| match now.get(k) {
-            Some(old) => old == v,
-            None => v.is_null(),
-        });
-        if same {
-            printer.add(kind, object, &format!("not {done}"))?;
-            continue;
-        }
-        let patch = json!({"metadata": {name: changes}});
-        let (namespace, object_name) = identity(&object);
-        let api = session.api(kind, namespace)?;
-        let patched = session.run_and_warn(api.patch(object_name, &params, &Patch::Merge(patch))).await;
-        if let Some(written) = failures.take(patched)? {
-            let word = match (field, changes.values().all(Value::is_null)) {
-                (Field::Labels, true) => "unlabeled",
-                _ => done,
-            };
-            printer.add(kind, written.object, word)?;
+        return failures.end();
+    }
+    let word = match (field, changes.values().all(Value::is_null)) {
+        (Field::Labels, true) => "unlabeled",
+        _ => done,
+    };
+    let update = Update { field: name, changes, overwrite: args.overwrite, params };
+    let mut results = concurrent::calls(
+        &objects,
+        |(kind, object)| Subject::of(*kind, object),
+        |(kind, object)| update.send(&session, *kind, object),
+    );
+    while let Some(((kind, object), result)) = results.next().await {
+        match failures.take(result)? {
+            Some(Some(written)) => {
+                session::warn(&written.warnings);
+                printer.add(*kind, written.object, word)?;
+            }
+            Some(None) => printer.add(*kind, object.clone(), &format!("not {done}"))?,
+            None => {}
         }
     }
     printer.end()?;
     failures.end()
+}
+
+struct Update {
+    field: &'static str,
+    changes: Map<String, Value>,
+    overwrite: bool,
+    params: PatchParams,
+}
+
+impl Update {
+    /// Returns `None` if the object needs no change.
+    async fn send(&self, session: &Session, kind: Kind, object: &Value) -> Result<Option<Written>, CliError> {
+        let now = &object["metadata"][self.field];
+        let taken =
+            self.changes.iter().find(|(k, v)| !v.is_null() && now[k.as_str()].is_string() && now[k.as_str()] != **v);
+        if !self.overwrite
+            && let Some((k, _)) = taken
+        {
+            let value = now[k.as_str()].as_str().unwrap_or_default();
+            return Err(CliError::Local(format!("'{k}' already has a value ({value}), and --overwrite is false")));
+        }
+        let same = self.changes.iter().all(|(k, v)| match now.get(k) {
+            Some(old) => old == v,
+            None => v.is_null(),
+        });
+        if same {
+            return Ok(None);
+        }
+        let patch = Patch::Merge(json!({"metadata": {(self.field): self.changes}}));
+        let (namespace, name) = identity(object);
+        let api = session.api(kind, namespace)?;
+        session.run(api.patch(name, &self.params, &patch)).await.map(Some)
+    }
 }

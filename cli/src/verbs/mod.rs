@@ -10,6 +10,7 @@ mod choice;
 pub mod cluster;
 pub mod cluster_info;
 pub mod completion;
+mod concurrent;
 pub mod config;
 mod container;
 pub mod cordon;
@@ -52,6 +53,7 @@ mod write;
 
 use std::time::Duration;
 
+use futures::StreamExt;
 use serde_json::Value;
 use tokio::time::Instant;
 use trellis_client::PatchParams;
@@ -61,6 +63,7 @@ use trellis_client::object::{Named, Parts, text};
 use trellis_model::conditions;
 use trellis_proto::api::EventType;
 
+use self::concurrent::Subject;
 use self::until::Seen;
 use crate::error::CliError;
 use crate::kinds::{self, Kind};
@@ -79,23 +82,14 @@ async fn select(
 ) -> Result<Vec<(Kind, Value)>, CliError> {
     session.conn()?;
     let mut out = Vec::new();
-    for t in targets {
-        match &t.name {
-            Some(name) => {
-                let namespace = t.namespace.as_deref().unwrap_or(&session.namespace);
-                let found = failures.take(session.get(t.kind, namespace, name).await)?;
-                out.extend(found.map(|o| (t.kind, o)));
-            }
-            None => {
-                let query = Query {
-                    namespace: session.namespace_for(t.kind, false),
-                    labels: crate::selector::query_text(labels),
-                    ..Default::default()
-                };
-                let (items, _) = session.list(t.kind, &query).await?;
-                out.extend(items.into_iter().map(|o| (t.kind, o)));
-            }
-        }
+    let mut results = concurrent::calls(
+        targets,
+        |t| Subject::named(t.kind, t.namespace.as_deref().unwrap_or_default(), t.name.as_deref().unwrap_or_default()),
+        |t| objects_of(session, t, labels),
+    );
+    while let Some((target, result)) = results.next().await {
+        let found = if target.name.is_some() { failures.take(result)?.unwrap_or_default() } else { result? };
+        out.extend(found.into_iter().map(|object| (target.kind, object)));
     }
     if out.is_empty() && failures.count == 0 {
         nothing_found(session, targets, false);
@@ -103,7 +97,20 @@ async fn select(
     Ok(out)
 }
 
-/// The same, for verbs that do nothing unless each of the named is there.
+async fn objects_of(session: &Session, target: &Target, labels: Option<&SelectorFlag>) -> Result<Vec<Value>, CliError> {
+    if let Some(name) = &target.name {
+        let namespace = target.namespace.as_deref().unwrap_or(&session.namespace);
+        return Ok(vec![session.get(target.kind, namespace, name).await?]);
+    }
+    let query = Query {
+        namespace: session.namespace_for(target.kind, false),
+        labels: crate::selector::query_text(labels),
+        ..Default::default()
+    };
+    Ok(session.list(target.kind, &query).await?.0)
+}
+
+/// Like [`select`], for verbs that do nothing unless each of the named is there.
 async fn select_all(
     session: &Session,
     targets: &[Target],

@@ -1,19 +1,21 @@
 //! `patch`: changes some fields of objects.
 
+use futures::StreamExt;
 use serde_json::Value;
-use trellis_client::{ApplyOutcome, Patch};
+use trellis_client::{ApplyOutcome, Patch, Written};
 use trellis_model::merge::rfc7386;
 use trellis_model::patch::{PatchError, json_patch, strategic_merge};
 use trellis_model::schema::Schema;
 
 use super::choice::named_targets;
+use super::concurrent::{self, LARGE_BYTES, Subject};
 use super::printer::Printer;
 use super::{DryRun, Failures, select};
 use crate::error::CliError;
 use crate::kinds::{Kind, builtin};
 use crate::manifest::Source;
 use crate::output::{Output, OutputParser};
-use crate::session::{Session, identity};
+use crate::session::{self, Session, identity};
 use crate::yaml;
 
 pub(crate) const EXAMPLES: &str = r#"Examples:
@@ -85,7 +87,7 @@ impl PatchType {
     }
 }
 
-/// Sends the patch for one object after the other.
+/// Sends the patch for each object.
 pub(crate) async fn run(session: Session, args: Args) -> Result<(), CliError> {
     let (targets, unusable) = named_targets("patch", &args.resources, &args.source, &session).await?;
     let text = match (&args.patch, &args.patch_file) {
@@ -96,20 +98,36 @@ pub(crate) async fn run(session: Session, args: Args) -> Result<(), CliError> {
         }
     };
     let patch = args.patch_type.patch(parse(&text, args.patch_type)?);
-    let params = args.dry_run.patch_params("kubectl-patch");
     let mut failures = Failures::of(&unusable);
     let mut printer = Printer::new(args.output.as_ref(), args.dry_run);
-    for (kind, object) in select(&session, &targets, None, &mut failures).await? {
-        let (namespace, name) = identity(&object);
-        let api = session.api(kind, namespace)?;
-        let written = session.run_and_warn(api.patch_subresource(&args.subresource, name, &params, &patch)).await;
-        if let Some(written) = failures.take(written)? {
+    let objects = select(&session, &targets, None, &mut failures).await?;
+    let mut results = concurrent::calls(
+        &objects,
+        |(kind, object)| Subject::of(*kind, object).alone_if(text.len() > LARGE_BYTES),
+        |(kind, object)| one(&session, *kind, object, &patch, &args),
+    );
+    while let Some(((kind, _), result)) = results.next().await {
+        if let Some(written) = failures.take(result)? {
+            session::warn(&written.warnings);
             let note = if written.outcome == ApplyOutcome::Unchanged { " (no change)" } else { "" };
-            printer.add_with_note(kind, written.object, "patched", note)?;
+            printer.add_with_note(*kind, written.object, "patched", note)?;
         }
     }
     printer.end()?;
     failures.end()
+}
+
+async fn one(
+    session: &Session,
+    kind: Kind,
+    object: &Value,
+    patch: &Patch<Value>,
+    args: &Args,
+) -> Result<Written, CliError> {
+    let (namespace, name) = identity(object);
+    let params = args.dry_run.patch_params("kubectl-patch");
+    let api = session.api(kind, namespace)?;
+    session.run(api.patch_subresource(&args.subresource, name, &params, patch)).await
 }
 
 fn parse(text: &str, patch_type: PatchType) -> Result<Value, CliError> {

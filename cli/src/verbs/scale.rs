@@ -1,10 +1,12 @@
 //! `scale`: the number of replicas.
 
+use futures::StreamExt;
 use serde_json::{Value, json};
-use trellis_client::Patch;
+use trellis_client::{Patch, Written};
 use trellis_model::merge::rfc7386;
 
 use super::choice::Choice;
+use super::concurrent::{self, Subject};
 use super::printer::Printer;
 use super::{DryRun, Failures, select, unless_changed};
 use crate::error::CliError;
@@ -12,7 +14,7 @@ use crate::kinds::Kind;
 use crate::manifest::Source;
 use crate::output::{Output, OutputParser};
 use crate::selector::SelectorFlag;
-use crate::session::{Session, identity};
+use crate::session::{self, Session, identity};
 
 pub(crate) const EXAMPLES: &str = "Examples:
   trellis scale deploy/web --replicas=5
@@ -65,9 +67,15 @@ pub(crate) async fn run(session: Session, args: Args) -> Result<(), CliError> {
         return Err(CliError::Local("no objects passed to scale".into()));
     }
     let mut printer = Printer::new(args.output.as_ref(), args.dry_run);
-    for (kind, object) in found {
-        if let Some(scaled) = failures.take(one(&session, kind, object, &args).await)? {
-            printer.add(kind, scaled, "scaled")?;
+    let mut results = concurrent::calls(
+        &found,
+        |(kind, object)| Subject::of(*kind, object),
+        |(kind, object)| one(&session, *kind, object.clone(), &args),
+    );
+    while let Some(((kind, _), result)) = results.next().await {
+        if let Some(scaled) = failures.take(result)? {
+            session::warn(&scaled.warnings);
+            printer.add(*kind, scaled.object, "scaled")?;
         }
     }
     printer.end()?;
@@ -75,24 +83,24 @@ pub(crate) async fn run(session: Session, args: Args) -> Result<(), CliError> {
 }
 
 /// Scales an object through its subresource, and returns it with the new number.
-async fn one(session: &Session, kind: Kind, mut object: Value, args: &Args) -> Result<Value, CliError> {
+async fn one(session: &Session, kind: Kind, mut object: Value, args: &Args) -> Result<Written, CliError> {
     let (namespace, name) = identity(&object);
     let params = args.dry_run.patch_params("kubectl");
     let api = session.api(kind, namespace)?;
-    unless_changed(async || {
+    let scale = unless_changed(async || {
         let patch = match args.current_replicas {
             None => json!({"spec": {"replicas": args.replicas}}),
             Some(expected) => if_still(kind, &session.get(kind, namespace, name).await?, expected, args.replicas)?,
         };
-        session.run_and_warn(api.patch_subresource("scale", name, &params, &Patch::Merge(patch))).await
+        session.run(api.patch_subresource("scale", name, &params, &Patch::Merge(patch))).await
     })
     .await?;
     if args.output.as_ref().is_some_and(Output::shows_objects) && !params.dry_run {
-        return session.get(kind, namespace, name).await;
+        return Ok(Written { object: session.get(kind, namespace, name).await?, ..scale });
     }
     let change = kind.replicas_path().into_iter().rfold(json!(args.replicas), |inner, field| json!({field: inner}));
     rfc7386(&mut object, &change);
-    Ok(object)
+    Ok(Written { object, ..scale })
 }
 
 /// The patch for the Scale of an object that is to have `expected` replicas now.

@@ -1,16 +1,18 @@
 //! `taint`: add, change and remove taints of nodes.
 
+use futures::StreamExt;
 use serde_json::{Value, json};
 use trellis_client::{Patch, Written};
 
 use super::choice::Choice;
+use super::concurrent::{self, Subject};
 use super::printer::Printer;
 use super::{DryRun, Failures, select, unless_changed};
 use crate::error::CliError;
 use crate::kinds::Kind;
 use crate::output::{Output, OutputParser};
 use crate::selector::SelectorFlag;
-use crate::session::{Session, identity};
+use crate::session::{self, Session, identity};
 use crate::target;
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -118,8 +120,15 @@ pub(crate) async fn run(session: Session, args: Args) -> Result<(), CliError> {
     let done = if only_removes { "untainted" } else { "tainted" };
     let mut printer = Printer::new(args.output.as_ref(), args.dry_run);
     let mut failures = Failures::new();
-    for (_, node) in select(&session, &targets, args.selector.as_ref(), &mut failures).await? {
-        if let Some(written) = failures.take(one(&session, identity(&node).1, &edits, &args).await)? {
+    let nodes = select(&session, &targets, args.selector.as_ref(), &mut failures).await?;
+    let mut results = concurrent::calls(
+        &nodes,
+        |(kind, node)| Subject::of(*kind, node),
+        |(_, node)| one(&session, identity(node).1, &edits, &args),
+    );
+    while let Some((_, result)) = results.next().await {
+        if let Some(written) = failures.take(result)? {
+            session::warn(&written.warnings);
             printer.add(Kind::NODE, written.object, done)?;
         }
     }
@@ -150,7 +159,7 @@ async fn one(session: &Session, name: &str, edits: &[Edit], args: &Args) -> Resu
             "metadata": {"resourceVersion": node["metadata"]["resourceVersion"]},
             "spec": {"taints": if after.is_empty() { Value::Null } else { Value::Array(after) }},
         });
-        session.run_and_warn(nodes.patch(name, &params, &Patch::Merge(patch))).await
+        session.run(nodes.patch(name, &params, &Patch::Merge(patch))).await
     })
     .await
 }

@@ -1,13 +1,12 @@
 //! The write pipeline of `apply`, `create`, `replace`, `run` and `expose`.
 
-use std::collections::HashSet;
-
 use futures::StreamExt;
 use serde_json::{Value, json};
 use trellis_client::{ApplyOutcome, Patch, PatchParams, PostParams, Written};
 use trellis_model::apply::{LAST_APPLIED, annotation_text};
 use trellis_model::merge::rfc7386;
 
+use super::concurrent::{self, Subject};
 use super::printer::{Printer, TemplateInput};
 use super::{DryRun, Failures};
 use crate::error::CliError;
@@ -15,11 +14,6 @@ use crate::kinds::Kind;
 use crate::manifest::{self, Loaded, Manifest, Validate};
 use crate::output::{Output, OutputParser};
 use crate::session::{self, Session, identity};
-
-/// Writes in flight at once. The server commits concurrent writes in one batch.
-const WINDOW: usize = 64;
-/// Objects above this size are sent one at a time, so that a slow link does not time a whole window out.
-const LARGE_BYTES: usize = 64 * 1024;
 
 /// Flags of the verbs that write whole objects.
 #[derive(clap::Args, Debug)]
@@ -116,25 +110,23 @@ pub(crate) async fn all(
     let mut failures = Failures::of(&unusable);
     let mut printer = Printer::new(options.output.as_ref(), options.dry_run).template_input(action.template_input());
     let mut left = manifests.len();
-    'batches: for batch in batches(&manifests) {
-        let writes = batch.iter().map(|m| async move { (m, one(session, m, action, options).await) });
-        let mut results = futures::stream::iter(writes).buffered(WINDOW);
-        while let Some((m, result)) = results.next().await {
-            left -= 1;
-            match result {
-                Ok(written) => {
-                    session::warn(&written.warnings);
-                    let word = action.done.unwrap_or(past_tense(written.outcome));
-                    printer.add(m.kind, written.object, word)?;
+    let mut results =
+        concurrent::calls(&manifests, |m| Subject::of(m.kind, &m.object), |m| one(session, m, action, options));
+    while let Some((m, result)) = results.next().await {
+        left -= 1;
+        match result {
+            Ok(written) => {
+                session::warn(&written.warnings);
+                let word = action.done.unwrap_or(past_tense(written.outcome));
+                printer.add(m.kind, written.object, word)?;
+            }
+            Err(e) => {
+                failures.add_of(&e, (manifests.len() > 1).then_some(m.origin.as_str()));
+                if e.is_conflict() && action.operation == (Operation::ServerSideApply { force: false }) {
+                    eprintln!("Remove contested fields from the manifest, or take them with --force-conflicts.");
                 }
-                Err(e) => {
-                    failures.add_of(&e, (manifests.len() > 1).then_some(m.origin.as_str()));
-                    if e.is_conflict() && action.operation == (Operation::ServerSideApply { force: false }) {
-                        eprintln!("Remove contested fields from the manifest, or take them with --force-conflicts.");
-                    }
-                    if gives_up(&e, left) {
-                        break 'batches;
-                    }
+                if gives_up(&e, left) {
+                    break;
                 }
             }
         }
@@ -217,28 +209,6 @@ pub(crate) fn save_config(object: &mut Value) {
     rfc7386(object, &json!({"metadata": {"annotations": {LAST_APPLIED: text}}}));
 }
 
-/// Splits manifests into runs whose writes may overlap: small, distinct objects of one kind.
-fn batches(manifests: &[Manifest]) -> Vec<&[Manifest]> {
-    let mut out = Vec::new();
-    let mut names = HashSet::new();
-    let (mut start, mut after_large) = (0, false);
-    for (i, m) in manifests.iter().enumerate() {
-        let (namespace, name) = identity(&m.object);
-        let id = (if m.kind.namespaced() { namespace } else { "" }, name);
-        let large = m.object.to_string().len() > LARGE_BYTES;
-        let repeated = !name.is_empty() && names.contains(&id);
-        if i > start && (m.kind != manifests[start].kind || repeated || large || after_large) {
-            out.push(&manifests[start..i]);
-            start = i;
-            names = HashSet::new();
-        }
-        names.insert(id);
-        after_large = large;
-    }
-    out.push(&manifests[start..]);
-    out
-}
-
 /// Whether to stop after this error: if the server is unreachable, each of the `left` objects would time out too.
 pub(crate) fn gives_up(e: &CliError, left: usize) -> bool {
     if e.is_unreachable() && left > 0 {
@@ -259,26 +229,5 @@ mod tests {
         {
             assert_eq!(gives_up(&status.clone().into(), 0), want, "{status}");
         }
-    }
-
-    #[test]
-    fn writes_overlap_only_where_order_does_not_matter() {
-        let manifest = |kind: Kind, name: &str, bytes: usize| Manifest {
-            kind,
-            object: json!({"metadata": {"name": name}, "data": "x".repeat(bytes)}),
-            origin: String::new(),
-        };
-        let small = |name: &str| manifest(Kind::CONFIG_MAP, name, 1);
-        let manifests = [
-            manifest(Kind::NAMESPACE, "a", 1),
-            small("a"),
-            small("b"),
-            small("a"),
-            small(""),
-            small(""),
-            manifest(Kind::CONFIG_MAP, "large", LARGE_BYTES),
-            small("c"),
-        ];
-        assert_eq!(batches(&manifests).iter().map(|b| b.len()).collect::<Vec<_>>(), [1, 2, 3, 1, 1]);
     }
 }

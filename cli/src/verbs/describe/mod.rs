@@ -10,6 +10,7 @@ mod summary;
 
 use std::fmt::Write as _;
 
+use futures::StreamExt;
 use serde_json::Value;
 use trellis_client::k8s_openapi::api::core::v1::Pod;
 use trellis_client::object::{Labels, Named, items, map, text};
@@ -17,6 +18,7 @@ use trellis_model::{AnyObject, k8s_openapi::apimachinery::pkg::apis::meta::v1::O
 
 use super::Failures;
 use super::choice::Choice;
+use super::concurrent::{self, Subject};
 use crate::error::CliError;
 use crate::kinds::{self, Kind, builtin};
 use crate::manifest::Source;
@@ -72,11 +74,15 @@ pub(crate) async fn run(session: Session, args: Args) -> Result<(), CliError> {
     let mut failures = Failures::of(&unusable);
     let mut separator = "";
     for target in &targets {
-        for row in failures.take(find(&session, target, &args).await)?.unwrap_or_default() {
-            let mut description = Description::new(target.kind, &row);
-            details(&session, &row.object, &mut description).await?;
-            let events = events::of(&session, target.kind, &row.object).await?;
-            output::print(&format!("{separator}{}{events}", description.render()))?;
+        let rows = failures.take(find(&session, target, &args).await)?.unwrap_or_default();
+        let mut texts = concurrent::calls(
+            &rows,
+            // Each claim's description holds all Pods of its Namespace in memory.
+            |row| Subject::of(target.kind, &row.object).alone_if(target.kind == Kind::CLAIM),
+            |row| one(&session, target.kind, row),
+        );
+        while let Some((_, described)) = texts.next().await {
+            output::print(&format!("{separator}{}", described?))?;
             separator = "\n\n";
         }
     }
@@ -84,6 +90,13 @@ pub(crate) async fn run(session: Session, args: Args) -> Result<(), CliError> {
         super::nothing_found(&session, &targets, args.all_namespaces);
     }
     failures.end()
+}
+
+async fn one(session: &Session, kind: Kind, row: &Row) -> Result<String, CliError> {
+    let mut description = Description::new(kind, row);
+    details(session, &row.object, &mut description).await?;
+    let events = events::of(session, kind, &row.object).await?;
+    Ok(description.render() + &events)
 }
 
 /// As in kubectl, a name that no object has is a prefix.
