@@ -1,6 +1,6 @@
 //! `cp`: files into a container and out of it, by the `tar` that its image has.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::path::{Component, MAIN_SEPARATOR, Path, PathBuf};
@@ -23,9 +23,6 @@ pub(crate) const EXAMPLES: &str = "Examples:
   trellis cp site/. web-1:/srv                     # the contents of a directory
   trellis cp web-1:/var/log/app ./logs             # ./logs gets the contents of app
   trellis cp -c sidecar conf staging/web-1:/etc/app";
-
-/// For a larger file, the cost of a temporary name does not matter.
-const SMALL_FILE_BYTES: u64 = 64 * 1024;
 
 /// Arguments of `cp`.
 #[derive(clap::Args, Debug)]
@@ -242,14 +239,13 @@ fn unpack(from: impl Read, to: &Path, is_named: bool) -> io::Result<()> {
         parts.into_iter().skip(usize::from(is_named)).try_fold(to.to_owned(), child)
     };
     let mut archive = Archive::new(BufReader::with_capacity(STREAM_CHUNK_BYTES, from));
-    archive.set_overwrite(false);
     let mut written = Written::default();
     for entry in archive.entries()? {
         let mut entry = entry?;
         let path = entry.path()?.into_owned();
         let mut at = place(&path)?;
         match entry.header().entry_type() {
-            EntryType::Directory => written.add_directory(at)?,
+            EntryType::Directory => fs::create_dir_all(&at)?,
             EntryType::Link => {
                 let other = entry.link_name()?.ok_or_else(|| io::Error::other("a hard link has no target"))?;
                 let other = place(&other)?;
@@ -263,11 +259,7 @@ fn unpack(from: impl Read, to: &Path, is_named: bool) -> io::Result<()> {
                 if at == to && to.is_dir() {
                     at = path.file_name().into_iter().try_fold(at, child)?;
                 }
-                let is_small = entry.size() <= SMALL_FILE_BYTES;
-                let mut create = |file: &Path| entry.unpack(file).map(drop);
-                if !(is_small && written.add_in_place(&at, &mut create)?) {
-                    written.add(&at, create)?;
-                }
+                written.add(&at, |partial| entry.unpack(partial).map(drop))?;
             }
             _ if at == to => {
                 let source = output::escaped(&path.to_string_lossy());
@@ -294,38 +286,9 @@ struct Written {
     unresolved: Vec<PathBuf>,
     /// The directory of the last file.
     directory: Option<PathBuf>,
-    /// The directories that did not exist before the copy.
-    new_directories: HashSet<PathBuf>,
 }
 
 impl Written {
-    fn add_directory(&mut self, path: PathBuf) -> io::Result<()> {
-        if !path.is_dir() {
-            fs::create_dir_all(&path)?;
-            self.new_directories.insert(path);
-        }
-        Ok(())
-    }
-
-    /// Writes a file under its final name, which saves a lookup and a rename. Returns false, with nothing done, unless
-    /// the directory is new and the name is free. `create` must fail if the name exists.
-    fn add_in_place(&mut self, path: &Path, create: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<bool> {
-        if !path.parent().is_some_and(|directory| self.new_directories.contains(directory)) {
-            return Ok(false);
-        }
-        match create(path) {
-            Ok(()) => {
-                self.unresolved.push(path.to_owned());
-                Ok(true)
-            }
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(false),
-            Err(error) => {
-                let _ = fs::remove_file(path);
-                Err(error)
-            }
-        }
-    }
-
     /// An existing file is replaced only once `create` has succeeded, and never if this copy wrote it under another name.
     fn add(&mut self, path: &Path, create: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
         if path.symlink_metadata().is_ok_and(|existing| !existing.is_symlink()) {
@@ -336,7 +299,7 @@ impl Written {
             fs::create_dir_all(directory)?;
             self.directory = Some(directory.to_owned());
         }
-        // Only a name: the tar library creates the file itself.
+        // Only a name: the tar library would delete a file that is there, and create another.
         let name = tempfile::Builder::new().prefix(".trellis-cp-").rand_bytes(12).make_in(directory, |_| Ok(()))?;
         let mut partial = name.into_temp_path();
         create(&partial)?;
@@ -423,9 +386,6 @@ mod tests {
             let mut header = tar::Header::new_gnu();
             header.set_size(content.len() as u64);
             header.set_mode(0o644);
-            if name.ends_with('/') {
-                header.set_entry_type(EntryType::Directory);
-            }
             archive.append_data(&mut header, name, content.as_bytes()).unwrap();
         }
         archive.into_inner().unwrap()
@@ -440,34 +400,6 @@ mod tests {
         assert!(unpack(&archive[..512 + 3], &to, true).is_err());
         assert_eq!(fs::read_to_string(&to).unwrap(), "old");
         assert_eq!(fs::read_dir(temporary.path()).unwrap().count(), 1);
-    }
-
-    #[test]
-    fn an_interrupted_copy_leaves_only_whole_files_in_a_new_directory() {
-        for (second, content_of_a) in [("top/b", "first"), ("top/a", "second")] {
-            let temporary = tempfile::tempdir().unwrap();
-            let archive = archive_of(&[("top/", ""), ("top/a", "first"), (second, "second")]);
-            let to = temporary.path().join("interrupted");
-            assert!(unpack(&archive[..4 * 512 + 3], &to, true).is_err());
-            assert_eq!(fs::read_to_string(to.join("a")).unwrap(), "first");
-            assert_eq!(fs::read_dir(&to).unwrap().count(), 1, "{second}");
-
-            let to = temporary.path().join("complete");
-            unpack(&*archive, &to, true).unwrap();
-            assert_eq!(fs::read_to_string(to.join("a")).unwrap(), content_of_a);
-        }
-    }
-
-    #[test]
-    fn only_a_new_directory_gets_files_in_place() {
-        let temporary = tempfile::tempdir().unwrap();
-        let mut written = Written::default();
-        for (directory, want) in [(temporary.path().to_owned(), false), (temporary.path().join("new"), true)] {
-            let file = directory.join("file");
-            written.add_directory(directory).unwrap();
-            assert_eq!(written.add_in_place(&file, |path| fs::write(path, "x")).unwrap(), want);
-            assert_eq!(file.exists(), want);
-        }
     }
 
     #[test]
@@ -497,15 +429,12 @@ mod tests {
     /// The link stands in for a file system that ignores case.
     #[test]
     fn two_names_for_one_local_file_are_refused() {
-        let files = [("Dir/", ""), ("Dir/x", "first"), ("dir/x", "second")];
-        // Without its directory's entry, the first file gets a temporary name.
-        for entries in [&files[..], &files[1..]] {
-            let to = tempfile::tempdir().unwrap();
-            std::os::unix::fs::symlink("Dir", to.path().join("dir")).unwrap();
-            let error = unpack(&*archive_of(entries), to.path(), false).unwrap_err();
-            assert!(error.to_string().contains("are one file"), "{error}");
-            assert_eq!(fs::read_to_string(to.path().join("Dir/x")).unwrap(), "first");
-        }
+        let to = tempfile::tempdir().unwrap();
+        std::os::unix::fs::symlink("Dir", to.path().join("dir")).unwrap();
+        let archive = archive_of(&[("Dir/x", "first"), ("dir/x", "second")]);
+        let error = unpack(&*archive, to.path(), false).unwrap_err();
+        assert!(error.to_string().contains("are one file"), "{error}");
+        assert_eq!(fs::read_to_string(to.path().join("Dir/x")).unwrap(), "first");
     }
 
     #[test]
