@@ -167,6 +167,8 @@ impl Remote<'_> {
         let unpacked = output::at_the_readers_pace(|| unpacking.join());
         let unpacked = unpacked.unwrap_or_else(|_| Err(io::Error::other("cannot extract the archive")));
         match (code, unpacked) {
+            // Its archive is then cut short.
+            (Ok(code), _) if code != 0 => ended(code),
             (Ok(_) | Err(CliError::Exit(_)), Err(e)) => Err(CliError::Local(format!("{}: {e}", to.display()))),
             (code, _) => ended(code?),
         }
@@ -277,6 +279,28 @@ fn unpack(from: impl Read, to: &Path, is_named: bool) -> io::Result<()> {
     io::copy(&mut archive.into_inner(), &mut io::sink()).map(drop)
 }
 
+/// Gives a replacement the owner and permissions of the file at `path`, if there is one.
+#[cfg(unix)]
+fn keep_access(path: &Path, replacement: &Path) -> io::Result<()> {
+    use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
+
+    let Some(existing) = path.symlink_metadata().ok().filter(fs::Metadata::is_file) else { return Ok(()) };
+    // Only root may give a file away.
+    let _ = chown(replacement, Some(existing.uid()), None);
+    let has_same_group = chown(replacement, None, Some(existing.gid())).is_ok();
+    let mask = if has_same_group { 0o777 } else { 0o707 };
+    fs::set_permissions(replacement, fs::Permissions::from_mode(existing.mode() & mask))
+}
+
+/// The tar library's own message has only the temporary name, and not the cause.
+fn cannot_write(path: &Path, error: &io::Error) -> io::Error {
+    let mut cause: &dyn std::error::Error = error;
+    while let Some(source) = cause.source() {
+        cause = source;
+    }
+    io::Error::new(error.kind(), output::escaped(&format!("cannot write {}: {cause}", path.display())))
+}
+
 /// The files that a copy has written.
 #[derive(Default)]
 struct Written {
@@ -302,8 +326,13 @@ impl Written {
         // Only a name: the tar library would delete a file that is there, and create another.
         let name = tempfile::Builder::new().prefix(".trellis-cp-").rand_bytes(12).make_in(directory, |_| Ok(()))?;
         let mut partial = name.into_temp_path();
-        create(&partial)?;
-        fs::rename(&partial, path)?;
+        let replace = || {
+            create(&partial)?;
+            #[cfg(unix)]
+            keep_access(path, &partial)?;
+            fs::rename(&partial, path)
+        };
+        replace().map_err(|error| cannot_write(path, &error))?;
         partial.disable_cleanup(true);
         self.unresolved.push(path.to_owned());
         Ok(())
@@ -400,6 +429,37 @@ mod tests {
         assert!(unpack(&archive[..512 + 3], &to, true).is_err());
         assert_eq!(fs::read_to_string(&to).unwrap(), "old");
         assert_eq!(fs::read_dir(temporary.path()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn a_replaced_file_keeps_its_owner_and_permissions() {
+        use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
+
+        let to = tempfile::tempdir().unwrap();
+        for (before, after) in [(0o600, 0o600), (0o4750, 0o750)] {
+            let file = to.path().join("file");
+            fs::write(&file, "old").unwrap();
+            // Without root, the owner stays the test's user.
+            let _ = chown(&file, Some(1234), Some(1234));
+            fs::set_permissions(&file, fs::Permissions::from_mode(before)).unwrap();
+            let old = file.metadata().unwrap();
+            unpack(&*archive_of(&[("file", "new")]), &file, true).unwrap();
+            let new = file.metadata().unwrap();
+            assert_eq!((new.uid(), new.gid(), new.mode() & 0o7777), (old.uid(), old.gid(), after));
+            assert_eq!(fs::read_to_string(&file).unwrap(), "new");
+        }
+    }
+
+    #[test]
+    fn an_error_names_the_file_and_the_cause() {
+        let to = tempfile::tempdir().unwrap();
+        fs::create_dir(to.path().join("directory")).unwrap();
+        for (name, length, cause) in
+            [("directory", 1024, "Is a directory"), ("cut", 514, "failed to write entire file")]
+        {
+            let error = unpack(&archive_of(&[(name, "text")])[..length], to.path(), false).unwrap_err().to_string();
+            assert!(error.starts_with(&format!("cannot write {}/{name}: {cause}", to.path().display())), "{error}");
+        }
     }
 
     #[test]
