@@ -55,8 +55,6 @@ pub struct Overlay<'a> {
     pub upper: &'a Path,
     /// On the same file system as `upper`.
     pub work: &'a Path,
-    /// Skips all syncs. Otherwise the unmount syncs the whole file system of `upper`. `work` cannot be mounted again.
-    pub volatile: bool,
 }
 
 /// Mounts an overlay at `target`: through `fsopen` with one `lowerdir+` a layer (Linux 6.7), which
@@ -80,9 +78,6 @@ fn overlay_by_descriptor(overlay: Overlay<'_>, target: &Path) -> io::Result<()> 
     }
     set("upperdir", overlay.upper)?;
     set("workdir", overlay.work)?;
-    if overlay.volatile {
-        rustix::mount::fsconfig_set_flag(context.as_fd(), "volatile")?;
-    }
     rustix::mount::fsconfig_create(context.as_fd())?;
     let mount = rustix::mount::fsmount(context.as_fd(), FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?;
     rustix::mount::move_mount(mount.as_fd(), "", rustix::fs::CWD, target, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;
@@ -102,8 +97,7 @@ fn overlay_by_string(overlay: Overlay<'_>, target: &Path) -> io::Result<()> {
     let lower = overlay.lower.iter().map(|p| open(p)).collect::<io::Result<Vec<_>>>()?;
     let (upper, work) = (open(overlay.upper)?, open(overlay.work)?);
     let lowers = lower.iter().map(name).collect::<Vec<_>>().join(":");
-    let volatile = if overlay.volatile { ",volatile" } else { "" };
-    let options = format!("lowerdir={lowers},upperdir={},workdir={}{volatile}", name(&upper), name(&work));
+    let options = format!("lowerdir={lowers},upperdir={},workdir={}", name(&upper), name(&work));
     if options.len() > OPTIONS_MAX_BYTES {
         let layers = lower.len();
         return Err(io::Error::other(format!(
@@ -222,7 +216,7 @@ mod tests {
         let (upper, work, at) = (folder("upper".into()), folder("work".into()), folder("at".into()));
         fs::write(lower[0].join("top"), "").unwrap();
         fs::write(lower[99].join("bottom"), "").unwrap();
-        match overlay_by_string(Overlay { lower: &lower, upper: &upper, work: &work, volatile: true }, &at) {
+        match overlay_by_string(Overlay { lower: &lower, upper: &upper, work: &work }, &at) {
             Err(e) if matches!(e.raw_os_error(), Some(libc::EPERM | libc::ENODEV)) => {
                 eprintln!("SKIPPED: {name}: {e}");
                 return;
@@ -233,10 +227,8 @@ mod tests {
         let written = fs::write(at.join("new"), "").is_ok() && upper.join("new").exists();
         detach(&at).unwrap();
         assert!(seen && written, "{seen} {written}");
-        assert!(work.join("work/incompat/volatile").exists());
         let many = vec![lower[0].clone(); 300];
-        let too_many = Overlay { lower: &many, upper: &upper, work: &work, volatile: true };
-        let error = overlay_by_string(too_many, &at).unwrap_err();
+        let error = overlay_by_string(Overlay { lower: &many, upper: &upper, work: &work }, &at).unwrap_err();
         assert!(error.to_string().contains("300 layers"), "{error}");
     }
 }

@@ -79,7 +79,7 @@ fn an_overlay_unites_layers_and_is_detached() {
     std::fs::write(a.join("file"), "top").unwrap();
     std::fs::write(b.join("file"), "bottom").unwrap();
     std::fs::write(b.join("other"), "other").unwrap();
-    let overlay = mounts::Overlay { lower: &[a, b], upper: &upper, work: &work, volatile: false };
+    let overlay = mounts::Overlay { lower: &[a, b], upper: &upper, work: &work };
     if let Err(e) = mounts::overlay(overlay, &at) {
         eprintln!("SKIPPED: an_overlay_unites_layers_and_is_detached: {e}");
         return;

@@ -88,10 +88,9 @@ impl Create {
         for (file, value) in &self.late_sysctls {
             fs::write(file, value).map_err(|e| format!("cannot set sysctl {}: {e}", file.display()))?;
         }
+        let rootfs = self.mount_root()?;
         let mut spec: Spec = serde_json::from_value(std::mem::take(&mut self.request.spec))
             .map_err(|e| format!("the container's spec is not a valid OCI runtime spec: {e}"))?;
-        let volumes = volumes::of(&spec);
-        let rootfs = self.mount_root(&volumes)?;
         let around = Surroundings {
             rootfs: &rootfs,
             cgroup_path: &self.cgroup_path,
@@ -104,6 +103,7 @@ impl Create {
         if !self.request.cgroup_namespace && self.v1_groups.is_empty() {
             keep_cgroup_options(&mut spec, &mounts::all().map_err(|e| e.to_string())?);
         }
+        let volumes = volumes::of(&spec);
         let users = self.users.take();
         if let Some(node) = self.node_mounts.take() {
             sources::stage(
@@ -169,7 +169,7 @@ impl Create {
         Ok(Confined::take(spec, program))
     }
 
-    fn mount_root(&self, volumes: &volumes::Volumes) -> Result<PathBuf, String> {
+    fn mount_root(&self) -> Result<PathBuf, String> {
         let Rootfs::Overlay { lower, upper, work } = &self.request.rootfs else {
             let Rootfs::Path { path } = &self.request.rootfs else { unreachable!("two variants") };
             return Ok(path.clone());
@@ -178,10 +178,7 @@ impl Create {
         for dir in [upper, work, &target] {
             fs::create_dir_all(dir).map_err(|e| format!("cannot create directory {}: {e}", dir.display()))?;
         }
-        // No writable layer is used after a reboot. But the sync at the unmount also saves what the container has left
-        // in a volume on the same disk, as under containerd, and a Job that has finished does not write that again.
-        let volatile = volumes.values().all(|volume| volume.pod_owned);
-        let layers = mounts::Overlay { lower, upper, work, volatile };
+        let layers = mounts::Overlay { lower, upper, work };
         let mounted = match &self.users {
             Some(users) => userns::mounts::overlay(users, layers, &self.bundle.join("layers"), &target),
             None => mounts::overlay(layers, &target),

@@ -1,7 +1,7 @@
 //! Children that end: helpers, containers, exec'd processes, and orphans that nobody else reaps.
 
 use rustix::process::{WaitOptions, WaitStatus};
-use trellis_sandbox::process;
+use trellis_sandbox::{mounts, process};
 use trellis_shim_protocol::{Exit, Happening, Phase, Reply};
 
 use crate::clock;
@@ -126,6 +126,9 @@ impl Shim {
             let reads = LAST_OUTPUT_BYTES / READ_BYTES;
             let _ = (0..reads).take_while(|_| self.read_output(id, which)).count();
         }
+        // Unmounting an overlay syncs its file system, with the container's log and local volumes. That must precede the
+        // report: a container that has finished does not write them again after a power cut. `delete` reports a failure.
+        let _ = mounts::detach(&self.bundle(id).join("rootfs"));
         let Some(container) = self.containers.get_mut(id) else { return };
         exit.oom_killed = exit.code != 0 && container.group.oom_kills() > 0;
         container.stdin = None;

@@ -31,7 +31,7 @@ pub fn mount(dir: &Path, image: &Image) -> io::Result<()> {
     fs::set_permissions(&upper, std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
     fs::write(state.join(IMAGE_ID), &image.id)?;
     image.lend(&upper).map_err(|e| io::Error::other(e.to_string()))?;
-    overlay(Overlay { lower: &image.stack(), upper: &upper, work: &work, volatile: true }, dir)
+    overlay(Overlay { lower: &image.stack(), upper: &upper, work: &work }, dir)
         .map_err(|e| io::Error::other(e.to_string()))
 }
 

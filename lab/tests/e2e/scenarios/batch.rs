@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use trellis_lab_core::base::wait;
+use trellis_lab_core::{backend::ChaosBackend, base::wait};
 
 use crate::cluster::{Cluster, LIMIT, Ran};
 use crate::harness::Outcome;
@@ -60,6 +60,43 @@ pub fn jobs(cluster: &mut Cluster) -> Outcome {
     ok("create job endless --image=busybox --dry-run=server -- sleep 600");
     ok("delete job fatal");
     eventually(cluster, "get pods -o name", str::is_empty);
+    Outcome::Passed
+}
+
+/// Neither container syncs anything itself.
+pub fn power_cut(cluster: &mut Cluster) -> Outcome {
+    if !cluster.lab.loses_unsynced_writes("n4") {
+        return Outcome::Skipped("the nodes have no disks of their own".to_owned());
+    }
+    let ok = |line: &str| typed(cluster, line).ok();
+    let cut_power = || {
+        cluster.lab_command(&["kill", "n4"]).ok();
+        cluster.start("n4");
+    };
+    images::import(cluster, &[Builder::new("busybox")]);
+    cluster.apply(
+        "report.yaml",
+        "{apiVersion: batch/v1, kind: Job, metadata: {name: report}, spec: {template: {spec: {nodeName: n4,
+          restartPolicy: Never, containers: [{name: c, image: busybox, imagePullPolicy: Never,
+            command: [sh, -c, 'echo result']}]}}}}",
+    );
+    ok("wait --for=condition=complete job/report --timeout=60s");
+    cut_power();
+    eventually(cluster, "logs job/report", |log| log == "result");
+
+    cluster.apply(
+        "filled.yaml",
+        "{apiVersion: v1, kind: Pod, metadata: {name: filled, labels: {app: filled}}, spec: {nodeName: n4,
+          terminationGracePeriodSeconds: 1, volumes: [{name: v, emptyDir: {}}],
+          initContainers: [{name: fill, image: busybox, imagePullPolicy: Never,
+            volumeMounts: [{name: v, mountPath: /v}], command: [sh, -c, 'echo run >>/v/runs']}],
+          containers: [{name: c, image: busybox, imagePullPolicy: Never,
+            volumeMounts: [{name: v, mountPath: /v}], command: [sh, -c, 'sleep 9000']}]}}",
+    );
+    cluster.wait_ready("default", "app=filled", 1);
+    cut_power();
+    // Init containers run again after a boot.
+    eventually(cluster, "exec filled -c c -- cat /v/runs", |runs| runs == "run\nrun");
     Outcome::Passed
 }
 

@@ -216,6 +216,7 @@ const GENERAL: &[Scenario] = &[
     Scenario::new("a_daemon_set_follows_a_node_that_joins", apps::daemon_set).long().faults(),
     Scenario::new("postgres_keeps_its_rows_and_a_cron_job_dumps_them", apps::postgres).long(),
     Scenario::new("batch_jobs_complete_or_fail_by_policy", batch::jobs).no_faults(),
+    Scenario::new("batch_output_of_a_finished_container_survives_a_power_cut", batch::power_cut),
     Scenario::new("batch_cron_jobs_run_on_schedule", batch::cron_jobs).no_faults(),
     Scenario::new("an_autoscaler_follows_real_load", batch::autoscaling).long().quiet(),
     Scenario::new("a_gated_pod_with_an_image_volume_is_debugged", debug::gated_pod).no_faults(),

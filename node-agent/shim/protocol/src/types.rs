@@ -279,7 +279,7 @@ pub enum Rootfs {
         lower: Vec<PathBuf>,
         /// The writable layer; made by the shim (0755) if missing.
         upper: PathBuf,
-        /// overlayfs' work folder, on the same file system as `upper`; made if missing. It serves one container only.
+        /// overlayfs' work folder, on the same file system as `upper`; made if missing.
         work: PathBuf,
     },
     /// A folder that is a root file system already.

@@ -17,7 +17,7 @@ pub struct Volume {
     /// Its name in the Pod, for error messages.
     pub name: String,
     /// Its directory exists only for this Pod, so the shim may create mount points in it even if it is mounted
-    /// read-only, and need not sync it when the container ends.
+    /// read-only.
     #[serde(default)]
     pub pod_owned: bool,
 }

@@ -52,7 +52,7 @@ pub(crate) fn overlay(
     let [upper, work] = [layers.upper, layers.work].map(|dir| writable.join(dir.strip_prefix(parent).unwrap_or(dir)));
     // overlayfs keeps these credentials for its own files.
     let _owner = users.create_files_as_root()?;
-    mounts::overlay(Overlay { lower: &lower, upper: &upper, work: &work, volatile: layers.volatile }, target)?;
+    mounts::overlay(Overlay { lower: &lower, upper: &upper, work: &work }, target)?;
     lower.iter().chain([&writable]).try_for_each(|layer| mounts::detach(layer))
 }
 

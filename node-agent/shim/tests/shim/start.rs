@@ -5,7 +5,6 @@ use std::os::unix::fs::PermissionsExt;
 
 use crate::common::{Pod, WITHIN, pod};
 use serde_json::{Value, json};
-use trellis_shim_protocol::volumes::{self, Volume, Volumes};
 use trellis_shim_protocol::{CreateContainer, defaults};
 
 fn program(pod: &Pod, name: &str, text: &str, mode: u32) {
@@ -43,22 +42,6 @@ fn a_program_needs_to_be_executable_by_its_user_only() {
     });
     let error = pod.client().create(other).unwrap_err();
     assert_eq!(error.to_string(), "exec: \"own\": permission denied");
-}
-
-#[test]
-fn only_a_container_with_a_lasting_volume_syncs_the_disk_at_its_end() {
-    let Some(pod) = pod("only_a_container_with_a_lasting_volume_syncs_the_disk_at_its_end") else { return };
-    for (id, pod_owned) in [("scratch", true), ("lasting", false)] {
-        let source = pod.data.path().join(id);
-        fs::create_dir(&source).unwrap();
-        let mut spec = defaults::base_spec(["grep", " / / ", "/proc/self/mountinfo"].map(str::to_owned).to_vec());
-        spec.mounts_mut().get_or_insert_default().push(defaults::bind(source.to_str().unwrap(), "/data", false));
-        volumes::annotate(&mut spec, &Volumes::from([("/data".into(), Volume::new(id, pod_owned))]));
-        pod.run_request(CreateContainer { spec: serde_json::to_value(spec).unwrap(), ..pod.request(id, "") });
-        assert_eq!(code(&pod, id), 0);
-        let root = pod.lines(id, "stdout").concat();
-        assert_eq!(root.contains("volatile"), pod_owned, "{root}");
-    }
 }
 
 #[test]

@@ -93,7 +93,7 @@ fn with_image_root<T: Send>(request: Request<'_>, work: impl FnOnce(&Path) -> T 
         mounts::filesystem("tmpfs", &scratch, MountFlags::empty(), "mode=700").map_err(io::Error::other)?;
         let [upper, workdir, root] = ["upper", "work", "root"].map(|name| scratch.join(name));
         [&upper, &workdir, &root].into_iter().try_for_each(fs::create_dir)?;
-        let overlay = Overlay { lower: request.layers, upper: &upper, work: &workdir, volatile: false };
+        let overlay = Overlay { lower: request.layers, upper: &upper, work: &workdir };
         mounts::overlay(overlay, &root).map_err(io::Error::other)?;
         Ok(work(&root))
     };
