@@ -7,7 +7,7 @@ export const all = (names) => list(names, 'conjunction');
 export function quorumOf(cluster, lab) {
   const machines = new Map(lab?.nodes.map((machine) => [machine.name, machine]));
   const members = cluster.members?.filter((member) => member.votes) ?? lab?.nodes.filter((node) => node.controlPlane);
-  const voters = (members ?? []).map(({ name }) => name);
+  const voters = (members ?? []).map(({ name }) => name).sort();
   const needed = Math.floor(voters.length / 2) + 1;
   const intact = voters.filter((name) => !machines.get(name)?.wiped);
   const running = intact.filter((name) => (machines.get(name)?.power ?? 'on') === 'on');
