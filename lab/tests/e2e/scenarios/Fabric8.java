@@ -29,6 +29,7 @@ class Fabric8 {
         // On a busy machine, the JVM needs more than the default 10 s for its first request.
         System.setProperty("kubernetes.connection.timeout", "120000");
         System.setProperty("kubernetes.request.timeout", "120000");
+        System.out.println("compiled");
         var client = new KubernetesClientBuilder().build();
         client.configMaps().inform(new ResourceEventHandler<ConfigMap>() {
             public void onAdd(ConfigMap added) {
@@ -39,11 +40,13 @@ class Fabric8 {
 
             public void onDelete(ConfigMap deleted, boolean stateUnknown) {}
         });
+        System.out.println("connected");
 
         var pod = client.pods().withName(args[0]);
         for (int size : new int[] {1, 2_000, 100_000, 5_000_000}) {
             upload(pod, size);
         }
+        System.out.println("uploads work");
         try (var failing = pod.writingError(System.err).exec("sh", "-c", "exit 7")) {
             require(failing.exitCode().get() == 7, "the exit code");
         }

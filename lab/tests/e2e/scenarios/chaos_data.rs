@@ -324,8 +324,10 @@ fn without_control_plane(cluster: &mut Cluster) -> Outcome {
     );
     results(cluster, &ran, 0);
     let faults = &read_json(cluster, "report.json")["faults"];
-    let writers = writers(cluster, "db", &faults[1]["end"], &Value::from(26));
-    assert!(writers.contains(&"n5".to_owned()), "{writers:?}");
+    // On a busy machine, the kills begin late.
+    let members_return = Value::from(faults[0]["start"].as_f64().unwrap() + 25.0);
+    let writers = writers(cluster, "db", &faults[1]["end"], &members_return);
+    assert!(writers.contains(&"n5".to_owned()), "{faults}\n{}", ran.stderr);
     cluster.api.delete("Service", "default", "db", None).unwrap();
     Outcome::Passed
 }

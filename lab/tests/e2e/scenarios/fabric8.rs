@@ -30,7 +30,10 @@ fn test(_: &mut Cluster) -> Outcome {
     home.write("Fabric8.java", include_str!("Fabric8.java"));
     let java = format!("java -Duser.home=. -cp '{}/*'", jars.display());
     home.spawn(&format!("{java} Fabric8.java {pod} {} >output 2>&1", web::PORT));
-    home.eventually("cat output", "streams work");
+    // The JVM needs much CPU time, so on a busy machine one deadline is too short for all steps.
+    for step in ["compiled", "connected", "uploads work", "streams work"] {
+        home.eventually("cat output", step);
+    }
 
     lab.trellis(&["create", "configmap", "before"]).ok();
     home.eventually("cat output", "added before");
