@@ -73,16 +73,21 @@ impl Runner<'_> {
         if has_more { self.wait_for_any_write().and_then(|()| self.wait_for_agreement()) } else { Ok(()) }
     }
 
-    /// A former primary may serve for a while after its return, and the next kill must not be blamed for what it loses.
+    /// A loss is dated by the first read that shows it, so without one the next kill would be blamed. The same holds for
+    /// what a former primary loses, which may serve for a while after its return.
     fn wait_for_agreement(&self) -> Result<()> {
         let agree = || {
             let since = self.clock.now() - stretched(AGREEMENT).as_secs_f64();
-            let mut disagree = false;
-            self.data.visit(|_, history| disagree |= history.has_shrunk_since(since));
-            if !disagree {
-                return Ok(());
-            }
-            self.announce_wait("the reads disagree");
+            let mut awaited = None;
+            self.data.visit(|_, history| {
+                if history.is_unread_since(self.healed()) {
+                    awaited = Some("no read has succeeded since healing");
+                } else if history.has_shrunk_since(since) {
+                    awaited = Some("the reads disagree");
+                }
+            });
+            let Some(why) = awaited else { return Ok(()) };
+            self.announce_wait(why);
             Err(())
         };
         self.poll(stretched(AGREEMENT_LIMIT), agree).map(drop)

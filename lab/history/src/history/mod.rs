@@ -249,6 +249,13 @@ impl History {
         newest_first.windows(2).any(|pair| pair[1].end <= pair[0].start && pair[0].shown < pair[1].shown)
     }
 
+    /// Whether a set is read during the faults, but no read has shown it since the writes resumed after `healed`.
+    pub fn is_unread_since(&self, healed: Seconds) -> bool {
+        let Some((_, resumed)) = self.acknowledged().find(|(_, write)| write.end >= healed) else { return false };
+        let shows_set = |read: &Read| read.start >= resumed.end && read.failure.is_none() && read.shown != Some(0);
+        self.reads_in(Phase::During).next().is_some() && !self.reads_in(Phase::During).any(shows_set)
+    }
+
     pub(crate) fn reads_in(&self, phase: Phase) -> impl Iterator<Item = &Read> {
         self.reads.iter().filter(move |read| read.phase == phase)
     }

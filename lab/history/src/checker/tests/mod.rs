@@ -9,7 +9,7 @@ mod simulation;
 use self::simulation::{CORRECT, FAULT_END, FAULT_START, HEALED, Store};
 use crate::{
     guarantee::Model,
-    history::{Completion, FaultSpan, FinalRead, History, Phase, Rules, failure::Failure},
+    history::{Completion, FaultSpan, FinalRead, History, Phase, Read, Rules, failure::Failure},
     outcome::Status,
     result::{Anomaly, DataResult, Fate},
 };
@@ -227,4 +227,21 @@ fn a_saved_history_gets_the_same_verdict() {
         let saved: History = serde_json::from_str(&serde_json::to_string(&history).unwrap()).unwrap();
         assert_eq!(format!("{:?}", saved.judge("d")), format!("{:?}", history.judge("d")));
     }
+}
+
+#[test]
+fn a_set_is_unread_until_a_read_shows_it_after_the_writes_resumed() {
+    let unread_after = |change: fn(&mut Read)| {
+        let mut history = CORRECT.run(1);
+        history.reads.iter_mut().filter(|read| read.start >= FAULT_END).for_each(change);
+        history.is_unread_since(FAULT_END)
+    };
+    assert!(!unread_after(|_| {}));
+    assert!(unread_after(|read| read.start = FAULT_START));
+    assert!(unread_after(|read| read.failure = Some(Failure::Refused("down".to_owned()))));
+    assert!(unread_after(|read| read.shown = Some(0)));
+
+    // No read would end these waits.
+    assert!(!REGISTER.run(1).is_unread_since(FAULT_END));
+    assert!(!CORRECT.run(1).is_unread_since(f64::INFINITY));
 }
