@@ -168,8 +168,8 @@ impl Resolver<'_> {
             return failure;
         }
         format!(
-            "{failure} on node {}; restore it, for example with `trellis volume import {claim} FILE`, or start empty \
-             with `trellis volume abandon {claim}`",
+            "{failure} on node {}; restore it with `trellis cluster restore FILE --volumes-only` or `trellis volume \
+             import {claim} FILE`, or start empty with `trellis volume abandon {claim}`",
             self.node
         )
     }

@@ -5,10 +5,9 @@ use trellis_model::k8s_openapi::api::storage::v1::{CSIDriver, CSINode, VolumeAtt
 use trellis_model::node_loss::{self, FENCE_AFTER};
 use trellis_model::storage::detach::{self, Disk, Fencing, Obstacle, Outlook};
 use trellis_model::storage::{self, csi};
-use trellis_model::taints::OUT_OF_SERVICE;
 use trellis_proto::csi::attachment_name;
 
-use super::node;
+use super::{failover, node};
 use crate::context::{Context, Found};
 use crate::object::{Named, Parts, items, text};
 use crate::report::{Finding, Reason};
@@ -116,10 +115,7 @@ fn held_by(cx: Context<'_>, pod: &Pod, volume: &PersistentVolume, holder: &str) 
         return Finding::new(Reason::WaitingForAttachment, format!("{prefix} is using it"), fix);
     }
     let cause = format!("{prefix} is down and may still be writing to it");
-    let mut fix = format!(
-        "start the node, or make sure that it is off and run `trellis taint node {} {OUT_OF_SERVICE}=nodeshutdown:NoExecute`",
-        quoted(holder)
-    );
+    let mut fix = format!("start the node, or make sure that it is off and run {}", failover::declare_down(holder));
     // Nothing is concluded about a driver that cannot be read.
     if fencing(cx, volume).is_none() {
         return Finding::new(Reason::WaitingForAttachment, cause, fix);

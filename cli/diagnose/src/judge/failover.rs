@@ -12,7 +12,7 @@ use trellis_model::{AnyObject, Resource, conditions, images, node_affinity, node
 use super::{csi, node, pod_info};
 use crate::context::Context;
 use crate::object::{Named, Parts, items, template, text};
-use crate::report::{Finding, Reason};
+use crate::report::{Finding, Reason, Role};
 use crate::text::quoted;
 
 /// A replacement that became unready within this time of its creation has never worked.
@@ -26,8 +26,7 @@ const PATIENT_SECONDS: RangeInclusive<u64> = 300..=350;
 
 /// For a lost replica: why it has no replacement yet, and what gives it one.
 pub(super) fn waiting(cx: Context<'_>, pod: &Pod, node: &Node) -> Option<Finding> {
-    let is_fenced = node_loss::fence_after(&pod.metadata).is_some();
-    if !node_loss::is_lost(pod) || node_loss::is_replaced(pod) || is_fenced {
+    if !is_stuck(pod) {
         return None;
     }
     let mut replica = Replica::of(pod.spec(), workload(cx, pod)?, &csi::volumes_of(cx, pod))?;
@@ -36,9 +35,8 @@ pub(super) fn waiting(cx: Context<'_>, pod: &Pod, node: &Node) -> Option<Finding
     replica.has_single_node_claim = claims.any(failover::is_single_node);
     let reason = replica.wait_reason()?;
 
-    let lost: Vec<Taint> = items(&node.spec().taints).filter(|taint| taints::is_node_loss(taint)).cloned().collect();
     let without_data = if reason.is_about_data() { ", without that data," } else { "" };
-    let when = match taints::eviction(&lost, items(&pod.spec().tolerations).as_slice()) {
+    let when = match eviction(pod, node) {
         Eviction::Stay => "only".to_owned(),
         Eviction::AfterSeconds(seconds) => {
             let seconds = if PATIENT_SECONDS.contains(&seconds) { *PATIENT_SECONDS.end() } else { seconds };
@@ -49,11 +47,52 @@ pub(super) fn waiting(cx: Context<'_>, pod: &Pod, node: &Node) -> Option<Finding
     let cause = format!("the Pod waits for node {name} and is not replaced yet, because {}", reason.explanation());
     let fix = format!(
         "start the node, or repair its network. Otherwise the Pod moves{without_data} {when} once you have made sure \
-         that the node is off and run `trellis taint node {} {OUT_OF_SERVICE}=nodeshutdown:NoExecute`. {}",
-        quoted(name),
+         that the node is off and run {}. A changed template helps only in the next failure. {}",
+        declare_down(name),
         reason.advice()
     );
     Some(Finding::new(Reason::NodeLost, cause, fix))
+}
+
+/// For a lost Pod whose controller or toleration rules out an early replacement.
+pub(super) fn staying(cx: Context<'_>, pod: &Pod, node: &Node) -> Option<Finding> {
+    let name = node.name();
+    let if_off = |command: String| format!("To move the Pod, make sure that the node is off and run {command}");
+    let tolerates_loss = items(&node.spec().taints).any(taints::is_node_loss) && eviction(pod, node) == Eviction::Stay;
+    let (reason, way_out) = match pod.controller().map(|owner| owner.kind.as_str()) {
+        _ if !is_stuck(pod) => return None,
+        None => (
+            "it has no controller",
+            "Its eviction deletes the Pod for good, so create it again, or run it in a Deployment".to_owned(),
+        ),
+        Some("DaemonSet") => return None,
+        Some(_) if tolerates_loss => (
+            "it tolerates the loss of its node without a time limit",
+            if_off(cx.command(&format!("delete pod {} --force", pod.name()))),
+        ),
+        Some("StatefulSet") => ("a StatefulSet's Pod must be known to have stopped", if_off(declare_down(name))),
+        Some("Job") => ("a Job's Pod must be evicted first", if_off(declare_down(name))),
+        Some(_) => return None,
+    };
+    let cause = format!("the Pod stays on node {name} and is not replaced, because {reason}");
+    let fix = format!("start the node, or repair its network. {way_out}");
+    Some(Finding { role: Role::OnDownNode(name.to_owned()), ..Finding::new(Reason::NodeLost, cause, fix) })
+}
+
+/// Whether the Pod is lost, and neither has a replacement nor will get one by fencing.
+fn is_stuck(pod: &Pod) -> bool {
+    node_loss::is_lost(pod) && !node_loss::is_replaced(pod) && node_loss::fence_after(&pod.metadata).is_none()
+}
+
+/// When the loss of its node evicts the Pod.
+fn eviction(pod: &Pod, node: &Node) -> Eviction {
+    let lost: Vec<Taint> = items(&node.spec().taints).filter(|taint| taints::is_node_loss(taint)).cloned().collect();
+    taints::eviction(&lost, items(&pod.spec().tolerations).as_slice())
+}
+
+/// The command that says that a node is off.
+pub(super) fn declare_down(node: &str) -> String {
+    format!("`trellis taint node {} {OUT_OF_SERVICE}=nodeshutdown:NoExecute`", quoted(node))
 }
 
 /// The Pod's Deployment, or else its ReplicaSet or ReplicationController.

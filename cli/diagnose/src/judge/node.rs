@@ -3,6 +3,7 @@
 use jiff::Timestamp;
 use trellis_model::evacuation::{Evacuation, is_shutting_down};
 use trellis_model::k8s_openapi::api::core::v1::{Node, NodeCondition};
+use trellis_model::taints::OUT_OF_SERVICE;
 use trellis_model::{conditions, node_loss};
 
 use super::certificates;
@@ -101,6 +102,11 @@ pub(crate) fn examine(node: &Node, now: Timestamp) -> Report {
         let cause = format!("node {name} is cordoned, so it takes no new Pods");
         findings.push(Finding::new(Reason::Cordoned, cause, format!("run `trellis uncordon {name}`")));
     }
+    if is_ready(node) && items(&node.spec().taints).any(|taint| taint.key == OUT_OF_SERVICE) {
+        let cause = format!("node {name} is Ready, but has the taint {OUT_OF_SERVICE}, so it takes no new Pods");
+        let fix = format!("run `trellis taint node {name} {OUT_OF_SERVICE}-`");
+        findings.push(Finding::new(Reason::Cordoned, cause, fix));
+    }
     Report::new(node, if is_ready(node) { "Ready" } else { "NotReady" }, findings)
 }
 
@@ -123,5 +129,14 @@ mod tests {
             let node = Node::from_json(node.to_string().as_bytes()).expect("a Node");
             assert_eq!(examine(&node, Timestamp::UNIX_EPOCH).findings[0].cause, cause);
         }
+    }
+
+    #[test]
+    fn a_returned_node_names_its_out_of_service_taint() {
+        let node = json!({"metadata": {"name": "n1"}, "status": {"conditions": [{"type": "Ready", "status": "True"}]},
+            "spec": {"taints": [{"key": OUT_OF_SERVICE, "effect": "NoExecute"}]}});
+        let node = Node::from_json(node.to_string().as_bytes()).expect("a Node");
+        let fix = "run `trellis taint node n1 node.kubernetes.io/out-of-service-`";
+        assert_eq!(examine(&node, Timestamp::UNIX_EPOCH).findings[0].fix, fix);
     }
 }

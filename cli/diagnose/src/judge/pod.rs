@@ -198,6 +198,7 @@ fn findings<'a>(cx: Context<'a>, pod: &'a Pod) -> Vec<Finding> {
         }
         return csi::on_lost_node(cx, pod, node)
             .or_else(|| failover::waiting(cx, pod, node))
+            .or_else(|| failover::staying(cx, pod, node))
             .into_iter()
             .chain(node::examine(node, cx.now()).into_causes())
             .collect();

@@ -181,6 +181,8 @@ fn tainted(spec: &PodSpec, node: &Node) -> Option<Obstacle<'static>> {
         return Some(Obstacle::new("is cordoned", format!("run `trellis uncordon {name}`")));
     } else if taint.key == taints::NOT_READY && Evacuation::of(node) == Some(Evacuation::DiskFailure) {
         return Some(Obstacle::new("has a failed disk", format!("repair it; see `trellis why node/{name}`")));
+    } else if taint.key == taints::OUT_OF_SERVICE {
+        format!("once the node is back, run `trellis taint node {name} {}-`", taint.key)
     } else if taint.key.starts_with("node.kubernetes.io/") {
         format!("repair the node; see `trellis why node/{name}`")
     } else if tolerations.iter().any(|toleration| text(&toleration.key) == taint.key) {

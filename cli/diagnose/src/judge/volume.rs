@@ -23,9 +23,16 @@ pub(super) fn examine(cx: Context<'_>, claim: &PersistentVolumeClaim) -> Option<
     }
     let abandon = cx.command(&format!("volume abandon {claim_name}"));
     let import = |flags: &str| cx.command(&format!("volume import {claim_name} FILE{flags}"));
+    let restore = |flags: &str| {
+        format!(
+            "restore one of the backups that `trellis cluster backups` lists, with `trellis cluster restore LOCATION \
+             --volumes-only{flags}`"
+        )
+    };
     let ways_out = format!(
-        "{abandon} gives up the data and starts empty on another node, and {} restores an export",
-        import(" --node NODE")
+        "{}, or an export with {}. Without either, {abandon} gives up the data and starts empty on another node",
+        restore(&format!(" --map-node {node_name}=NODE")),
+        import(" --node NODE --replace")
     );
     let (cause, fix) = match cx.get::<Node>(node_name) {
         Found::Missing => (
@@ -41,8 +48,9 @@ pub(super) fn examine(cx: Context<'_>, claim: &PersistentVolumeClaim) -> Option<
         _ if is_missing(cx, volume) => (
             format!("the volume's data directory is missing on node {node_name}"),
             format!(
-                "mount its disk, or put the directory back. If the data is gone for good, restore an export with {}, or \
-                 start empty with {abandon}",
+                "mount its disk, or put the directory back. If the data is gone for good, {}, or an export with {}. \
+                 Without either, start empty with {abandon}",
+                restore(""),
                 import("")
             ),
         ),

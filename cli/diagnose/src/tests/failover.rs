@@ -45,6 +45,28 @@ fn a_lost_replica_says_why_it_waits_and_what_moves_it() {
 }
 
 #[test]
+fn a_lost_pod_names_the_controller_or_toleration_that_keeps_it() {
+    let node = json!({"spec": {"taints": [{"key": "node.kubernetes.io/unreachable", "effect": "NoExecute"}]}});
+    for (kind, seconds, expected) in [
+        (None, json!(300), ["it has no controller", "deletes the Pod for good"]),
+        (Some("ReplicaSet"), json!(null), ["without a time limit", "--force"]),
+        (Some("StatefulSet"), json!(300), ["known to have stopped", "out-of-service"]),
+        (Some("Job"), json!(300), ["evicted first", "out-of-service"]),
+        (Some("DaemonSet"), json!(null), ["node n2 is lost", "start the machine"]),
+    ] {
+        let mut pod = pod(json!({}), json!({"running": {}}));
+        pod["metadata"] = json!({"ownerReferences": kind.map(|kind| owner(kind, "web"))});
+        pod["spec"]["nodeName"] = "n2".into();
+        pod["spec"]["tolerations"] = json!([{"operator": "Exists", "tolerationSeconds": seconds}]);
+        pod["status"]["conditions"] = json!([{"type": CONDITION, "status": "True"}]);
+        let finding = Case::of_pod(pod, &[object(Resource::Node, "n2", node.clone())]).first();
+        for part in expected {
+            assert_says(&finding, part);
+        }
+    }
+}
+
+#[test]
 fn replicas_on_one_node_get_a_warning_if_another_could_run_them() {
     let ready = json!([{"type": "Ready", "status": "True"}]);
     let tainted = json!({"taints": [{"key": "a", "effect": "NoSchedule"}]});
