@@ -1,5 +1,6 @@
 //! What the control plane, the agent and the CLI must agree on about restoring volumes.
 
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume};
 
 /// The annotation of a PersistentVolume whose data `trellis cluster restore` has not written yet. No Pod starts on it.
@@ -19,6 +20,8 @@ pub const PAUSED_BY_RESTORE: &str = "trellis.dev/paused-by-restore";
 pub const RESTORE_PLACEHOLDER: &str = "trellis.dev/restore-placeholder";
 /// The annotation of a PersistentVolume that a restore has provisioned; the value is the backup's volume that it replaces.
 pub const RESTORED_FROM: &str = "trellis.dev/restored-from";
+/// The annotation of a PersistentVolume whose data was given up, and has not been put back; the value is the time.
+pub const ABANDONED_AT: &str = "trellis.dev/abandoned-at";
 /// The taint of a Node that was down during a restore. Other nodes have no route to its Pods, which may have newer data.
 pub const MISSED_RESTORE: &str = "trellis.dev/missed-restore";
 /// The Namespace of the Secret with the passphrase of scheduled backups, and of their Events.
@@ -43,6 +46,11 @@ pub fn is_placeholder(volume: &PersistentVolume) -> bool {
 /// The value of the annotation [`RESTORED_FROM`].
 pub fn restored_from(volume: &PersistentVolume) -> Option<&str> {
     volume.metadata.annotations.as_ref()?.get(RESTORED_FROM).map(String::as_str)
+}
+
+/// The value of the annotation [`ABANDONED_AT`].
+pub fn abandoned_at(volume: &PersistentVolume) -> Option<Timestamp> {
+    volume.metadata.annotations.as_ref()?.get(ABANDONED_AT)?.parse().ok()
 }
 
 /// The value of the annotation [`RESTORE`].

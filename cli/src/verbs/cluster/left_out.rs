@@ -90,23 +90,27 @@ pub(crate) fn warn_unlisted() {
     eprintln!("Warning: the backup has objects only, and not the data of any volume.");
 }
 
+/// The volume's name, claim and node.
+pub(crate) fn id_of(volume: &PersistentVolume) -> BackupVolume {
+    let reference = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
+    let claim = reference.and_then(|claim| Some(format!("{}/{}", claim.namespace.as_ref()?, claim.name.as_ref()?)));
+    BackupVolume {
+        name: volume.metadata.name.clone().unwrap_or_default(),
+        claim: claim.unwrap_or_default(),
+        node: storage::provisioned_on(volume).unwrap_or_default().to_owned(),
+    }
+}
+
 /// Like [`warn_unlisted`], with the names of the cluster's volumes.
 pub(crate) async fn warn_from_cluster(session: &Session) {
     let Ok(volumes) = list(session).await else { return warn_unlisted() };
     let describe = |volume: &PersistentVolume| {
-        let reference = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
-        let claim = reference.and_then(|claim| Some(format!("{}/{}", claim.namespace.as_ref()?, claim.name.as_ref()?)));
         let node = storage::provisioned_on(volume);
         let state =
             if node.is_some() || storage::csi::source(volume).is_some() { State::NotRequested } else { State::Static };
-        let id = BackupVolume {
-            name: volume.metadata.name.clone().unwrap_or_default(),
-            claim: claim.unwrap_or_default(),
-            node: node.unwrap_or_default().to_owned(),
-        };
         let nfs = volume.spec.as_ref().and_then(|spec| spec.nfs.as_ref());
         let export = nfs.map(|source| format!("NFS export {}", storage::nfs_export(source)));
-        (id, BackupVolumeEnd { state: state.into(), detail: export.unwrap_or_default(), size: None })
+        (id_of(volume), BackupVolumeEnd { state: state.into(), detail: export.unwrap_or_default(), size: None })
     };
     let described: Vec<_> = volumes.iter().map(describe).collect();
     if let Some(warning) = warning(described.iter().map(|(id, end)| (id, end))) {

@@ -5,6 +5,7 @@
 pub(super) mod checks;
 mod moves;
 mod operation;
+mod passed_over;
 mod provision;
 pub(super) mod replicas;
 mod scheduling;
@@ -328,8 +329,10 @@ async fn select_and_restore(
     }
     let kept: Vec<_> =
         candidates.extract_if(.., |candidate| candidate.only_if_missing && candidate.has_data()).collect();
-    for kept in &kept {
-        eprintln!("{} has data and was left as it is.", output::escaped(&label(&kept.id)));
+    let is_abandoned = |id: &&BackupVolume| passed_over::is_abandoned_since(id, &cluster, archives.taken);
+    let (abandoned, intact): (Vec<_>, Vec<_>) = kept.iter().map(|kept| &kept.id).partition(is_abandoned);
+    for id in intact {
+        eprintln!("{} has data and was left as it is.", output::escaped(&label(id)));
     }
     let unknown: Vec<_> =
         candidates.extract_if(.., |candidate| candidate.only_if_missing && candidate.error.is_some()).collect();
@@ -352,8 +355,11 @@ async fn select_and_restore(
     };
     let id = current.map(|status| status.id);
     complete(Operation { session, archives, targets: &targets, args, resume, id, verification }).await?;
+    let matched = saved.iter().copied().chain(candidates.iter().chain(&kept).map(|candidate| &candidate.id));
+    passed_over::warn_of_unsaved(&cluster, &Vec::from_iter(matched), args);
     unreachable_volumes(&unknown, resume)?;
     missing_volumes(&unmatched, resume)?;
+    passed_over::refuse_abandoned(&abandoned, resume)?;
     await_scheduling(session, &[claims(&candidates), claims(&kept)].concat(), args).await
 }
 
@@ -520,11 +526,11 @@ mod tests {
 
     use super::*;
 
-    fn saved(name: &str, claim: &str) -> BackupVolume {
+    pub(super) fn saved(name: &str, claim: &str) -> BackupVolume {
         BackupVolume { name: name.into(), claim: format!("shop/{claim}"), node: "n2".into() }
     }
 
-    fn volume(name: &str, claim: &str, phase: &str, pending: bool) -> PersistentVolume {
+    pub(super) fn volume(name: &str, claim: &str, phase: &str, pending: bool) -> PersistentVolume {
         let mut annotations =
             json!({storage::PROVISIONED_BY: storage::LOCAL_PROVISIONER, storage::SELECTED_NODE: "n2"});
         if pending {
@@ -535,7 +541,7 @@ mod tests {
         serde_json::from_value(volume).unwrap()
     }
 
-    fn args(claims: &[&str]) -> Args {
+    pub(super) fn args(claims: &[&str]) -> Args {
         let claim = claims.iter().map(|name| format!("shop/{name}")).collect();
         Args {
             volumes_only: true,

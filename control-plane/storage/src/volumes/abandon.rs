@@ -1,10 +1,11 @@
 //! Gives a volume whose data is lost new contents, on another node if need be.
 
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use trellis_apiserver::auth::Caller;
 use trellis_apiserver::ops::{ApiError, WriteOptions};
 use trellis_base::reader::is_ready;
-use trellis_model::backup::{RESTORE_PENDING, RESTORE_PLACEHOLDER, UNLOCATED};
+use trellis_model::backup::{ABANDONED_AT, RESTORE_PENDING, RESTORE_PLACEHOLDER, UNLOCATED};
 use trellis_model::capabilities::is_outdated;
 use trellis_model::storage::{self, DIRECTORY_ADOPTED};
 use trellis_model::volume_move;
@@ -153,8 +154,13 @@ pub(super) fn assign(volume: &mut PersistentVolume, target: &str, contents: Cont
             _ => volume_move::set_stale_copies(volume, [].into()),
         }
     }
-    if contents == Contents::Empty {
-        volume.metadata.annotations.iter_mut().for_each(|all| drop(all.remove(RESTORE_PENDING)));
+    match contents {
+        Contents::Imported => volume.metadata.annotations.iter_mut().for_each(|all| drop(all.remove(ABANDONED_AT))),
+        Contents::Empty => {
+            let annotations = volume.metadata.annotations.get_or_insert_default();
+            annotations.remove(RESTORE_PENDING);
+            annotations.insert(ABANDONED_AT.to_owned(), Timestamp::now().to_string());
+        }
     }
     volume.metadata.annotations.iter_mut().for_each(|all| drop(all.remove(UNLOCATED)));
     volume.metadata.annotations.iter_mut().for_each(|all| drop(all.remove(RESTORE_PLACEHOLDER)));

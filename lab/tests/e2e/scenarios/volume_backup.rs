@@ -32,6 +32,7 @@ use crate::{
 pub const SCENARIOS: &[Scenario] = &[
     Scenario::new("scheduled_backups_are_pruned_and_reported_by_every_member", scheduled).long().faults(),
     Scenario::new("a_backup_outlives_the_leaders_machine", lost_machine::restore_from_the_copy),
+    Scenario::new("a_restore_after_a_lost_machine_names_what_it_passes_over", lost_machine::restore_volumes).long(),
     Scenario::new("a_backup_leaves_a_quarter_of_the_disk_free", room::quarter).long(),
     Scenario::new("a_backup_shows_replicas_at_one_instant", instant::with_local_copies),
     Scenario::new("a_backup_without_room_shows_one_instant_and_always_thaws", instant::without_room).long(),

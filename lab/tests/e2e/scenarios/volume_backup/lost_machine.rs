@@ -32,6 +32,37 @@ pub fn restore_from_the_copy(_: &mut Cluster) -> Outcome {
     Outcome::Passed
 }
 
+/// The manual's steps for a lost worker, before and after its volumes are abandoned.
+pub fn restore_volumes(_: &mut Cluster) -> Outcome {
+    let cluster = &Cluster::up_named("a", &["--control-planes", "1", "--workers", "2"], &[]).unwrap();
+    start_on(cluster, "n2", &["n1", "n3"]);
+    let file = backup_file(cluster);
+    with_file(cluster, "backup", &file, &[]).ok();
+    let restore =
+        |flags: &[&str]| with_file(cluster, "restore", &file, &[&["--volumes-only", "--yes"], flags].concat());
+    let notes = || shell(cluster, "app-0", "cat /data/note /wal/note");
+    let lose = |node: &str| {
+        cluster.lab.kill(node).unwrap();
+        until("the advice to restore", || {
+            let why = cluster.trellis(&["why", "pod/app-0"]).stdout;
+            if why.contains(&format!("--volumes-only --map-node {node}=NODE")) { Ok(()) } else { Err(why) }
+        });
+    };
+
+    lose("n2");
+    restore(&["--map-node=n2=n3"]).ok();
+    assert_eq!(notes(), "old\nold\n");
+
+    lose("n3");
+    cluster.trellis(&["volume", "abandon", "data", "--yes"]).ok();
+    let passed_over = ["2 volumes not restored", "abandoned after this backup", "--claim default/wal"];
+    assert_says(&restore(&[]), 1, &passed_over);
+    restore(&["--claim=default/data", "--claim=default/wal"]).ok();
+    assert_eq!(notes(), "old\nold\n");
+    assert_says(&restore(&[]), 0, &["left as it is"]);
+    Outcome::Passed
+}
+
 /// Starts a StatefulSet whose volumes are on `node`.
 fn start_on(cluster: &Cluster, node: &str, others: &[&str]) {
     images::import(cluster, &[Builder::new("busybox")]);
