@@ -42,6 +42,12 @@ class BenchTables(unittest.TestCase):
         self.assertIn("0.123 to 2,000", page)
         self.assertNotIn("rate, max", page)
 
+    def test_a_similar_row_is_shown_only_if_it_is_a_loss(self):
+        for ratio, is_shown in [(3.0, False), (0.5, True)]:
+            bench = reports()[0]
+            bench["results"].append({**bench["results"][0], "name": "API writes, 256 clients", "ratio": ratio})
+            self.assertEqual("256 clients" in tables.rewrite(PAGE, bench), is_shown)
+
     def test_a_later_run_replaces_only_its_own_tables(self):
         first, later = reports(), reports()[0]
         later["run"].update(commit="ffff", program_commits={})
