@@ -58,12 +58,20 @@ async fn accept_plugins(manager: &Arc<Manager>, directory: &Path) -> io::Result<
     }
     fs::DirBuilder::new().recursive(true).mode(0o750).create(directory)?;
     // A plugin registers again when its socket disappears.
-    sockets(directory).try_for_each(|socket| fs::remove_file(socket.path))?;
+    sockets(directory).try_for_each(|socket| remove_socket(&socket.path))?;
     let listener = UnixListener::bind(&socket)?;
     fs::set_permissions(&socket, fs::Permissions::from_mode(0o600))?;
     let connections = UnixListenerStream::new(listener).map(|stream| stream.map(authority::with_valid_headers));
     let service = RegistrationServer::new(Registrar(Arc::clone(manager)));
     Server::builder().serve_with_incoming(service, connections).await.map_err(io::Error::other)
+}
+
+/// A plugin that starts at the same time removes its old socket itself.
+fn remove_socket(path: &Path) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
 }
 
 struct Registrar(Arc<Manager>);
@@ -144,4 +152,22 @@ async fn handshake(manager: &Arc<Manager>, socket: &Path) -> Result<(), Status> 
     // A plugin that is told of a failure may exit without an answer.
     drop(with_timeout(client.notify_registration_status(status)).await);
     outcome
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn a_socket_that_its_plugin_has_just_removed_is_no_error() {
+        let directory = tempfile::tempdir().unwrap();
+        std::os::unix::net::UnixListener::bind(directory.path().join("plugin.sock")).unwrap();
+        let listed = sockets(directory.path()).next().unwrap();
+        for _ in 0..2 {
+            remove_socket(&listed.path).unwrap();
+            assert!(!listed.path.exists());
+        }
+        assert!(remove_socket(directory.path()).is_err());
+    }
 }
