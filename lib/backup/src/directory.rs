@@ -1,6 +1,6 @@
 //! The directory of scheduled backups.
 
-use std::fs::{self, DirBuilder};
+use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::path::PathBuf;
 
@@ -19,13 +19,19 @@ pub struct Directory {
 
 impl Directory {
     /// Creates it, and removes what a crash has left of this cluster's backups.
-    pub fn prepare(&self, names: &Names) -> io::Result<()> {
+    ///
+    /// Any member may send a copy to the default directory, so this first waits for its lock. Keep the result until the
+    /// new file has its name, or the next writer removes that file too.
+    pub fn prepare(&self, names: &Names) -> io::Result<Option<File>> {
         let mut builder = DirBuilder::new();
         #[cfg(unix)]
         std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
         builder.recursive(true).create(&self.path)?;
+        let lock = self.is_default.then(|| File::open(&self.path)).transpose()?;
+        lock.iter().try_for_each(File::lock)?;
         let mut partial = self.list()?.into_iter().filter(|file| names.kind_of(&file.name) == Some(Kind::Partial));
-        partial.try_for_each(|file| self.remove(&file.name))
+        partial.try_for_each(|file| self.remove(&file.name))?;
+        Ok(lock)
     }
 
     /// The regular files.

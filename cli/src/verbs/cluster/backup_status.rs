@@ -1,11 +1,14 @@
 //! `cluster backup-status`: the schedule and the last results of scheduled backups.
 
+use std::path::Path;
+
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use trellis_proto::api::backups_client::BackupsClient;
-use trellis_proto::api::{BackupRun, BackupStatus, GetBackupStatusRequest};
+use trellis_proto::api::{BackupRun, BackupStatus, GetBackupStatusRequest, StoredBackup};
 use trellis_proto::export::ExportReport;
 
+use super::backups::list_scheduled;
 use super::left_out::{self, count};
 use crate::error::CliError;
 use crate::output;
@@ -28,10 +31,13 @@ pub(crate) async fn run(session: Session, args: &Args) -> Result<(), CliError> {
     let reply = session.conn()?.call(get).await?;
     let last = ExportReport::from_metadata(reply.metadata());
     let status = reply.into_inner();
+    // A run says where its file was written. Those members may have been lost since.
+    let was_copied = status.failure.iter().chain(&status.last_success).any(|run| !run.copy_member.is_empty());
+    let stored = if was_copied { list_scheduled(&session).await?.backups } else { Vec::new() };
     let text = if args.output.is_some() {
-        output::json_text(&to_json(&status, last.as_ref()))
+        output::json_text(&to_json(&status, last.as_ref(), &stored))
     } else {
-        describe(&status, &last.unwrap_or_default())
+        describe(&status, &last.unwrap_or_default(), &stored)
     };
     output::print(&text)
 }
@@ -44,7 +50,14 @@ fn next_run(status: &BackupStatus) -> Option<String> {
     (status.next_unix_seconds != 0 && status.running.is_none()).then(|| time(status.next_unix_seconds))
 }
 
-fn describe(status: &BackupStatus, last: &ExportReport) -> String {
+/// The members that answer and have the run's file. `None` if it was not copied to a member.
+fn holders<'a>(run: &BackupRun, stored: &'a [StoredBackup]) -> Option<Vec<&'a str>> {
+    let name = Path::new(&run.path).file_name().filter(|_| !run.copy_member.is_empty())?;
+    let files = stored.iter().filter(|file| !file.member.is_empty() && Path::new(&file.location).ends_with(name));
+    Some(files.map(|file| file.member.as_str()).collect())
+}
+
+fn describe(status: &BackupStatus, last: &ExportReport, stored: &[StoredBackup]) -> String {
     let schedule = if status.schedule.is_empty() { "off" } else { &status.schedule };
     let mut lines = vec![("Schedule:", schedule.to_owned())];
     lines.extend(next_run(status).map(|next| ("Next run:", next)));
@@ -55,8 +68,9 @@ fn describe(status: &BackupStatus, last: &ExportReport) -> String {
         if !run.path.is_empty() {
             lines.push(("  File:", format!("{} ({} bytes, {})", run.path, run.bytes, count(run.volumes as usize))));
         }
-        if !run.copy_member.is_empty() {
-            lines.push(("  Copy:", format!("{} on member {}", run.copy_path, run.copy_member)));
+        if let Some(holders) = holders(run, stored) {
+            let members = if holders.is_empty() { "no member that answers".to_owned() } else { holders.join(", ") };
+            lines.push(("  Now on:", members));
         }
         lines.extend(left_out::omitted(run).into_iter().map(|text| ("  Left out:", text)));
         if !run.error.is_empty() {
@@ -74,11 +88,11 @@ fn describe(status: &BackupStatus, last: &ExportReport) -> String {
     lines.iter().map(|(title, text)| format!("{title:<15}{}\n", output::escaped(text))).collect()
 }
 
-fn to_json(status: &BackupStatus, last: Option<&ExportReport>) -> Value {
+fn to_json(status: &BackupStatus, last: Option<&ExportReport>, stored: &[StoredBackup]) -> Value {
     let run = |run: &BackupRun| {
         json!({"member": run.member, "started": time(run.started_unix_seconds), "path": run.path, "bytes": run.bytes,
             "volumes": run.volumes, "error": run.error, "copyMember": run.copy_member, "copyPath": run.copy_path,
-            "leftOut": left_out::omitted(run)})
+            "nowOn": holders(run, stored), "leftOut": left_out::omitted(run)})
     };
     json!({"schedule": status.schedule, "nextRun": next_run(status), "running": status.running.as_ref().map(run),
         "failure": status.failure.as_ref().map(run), "lastSuccess": status.last_success.as_ref().map(run),

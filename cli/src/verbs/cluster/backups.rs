@@ -40,10 +40,9 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn list(session: Session, args: &Args) -> Result<(), CliError> {
-    let call = |chan| async move { ScheduledBackupsClient::new(chan).list(ListBackupsRequest::default()).await };
     let reply = match &args.repository {
         Some(location) => list_repository(location)?,
-        None => session.conn()?.call_within(stretched(LIST_TIMEOUT), call).await?.into_inner(),
+        None => list_scheduled(&session).await?,
     };
     if args.output.is_some() {
         output::print(&output::json_text(&to_json(&reply)))?;
@@ -62,6 +61,11 @@ pub(crate) async fn list(session: Session, args: &Args) -> Result<(), CliError> 
         eprintln!("Backups that predate the restore are kept until you set backup-retention again.");
     }
     if reply.backups.is_empty() && !reply.errors.is_empty() { Err(CliError::Exit(1)) } else { Ok(()) }
+}
+
+pub(super) async fn list_scheduled(session: &Session) -> Result<ListBackupsReply, CliError> {
+    let call = |chan| async move { ScheduledBackupsClient::new(chan).list(ListBackupsRequest::default()).await };
+    Ok(session.conn()?.call_within(stretched(LIST_TIMEOUT), call).await?.into_inner())
 }
 
 fn list_repository(location: &Location) -> Result<ListBackupsReply, CliError> {

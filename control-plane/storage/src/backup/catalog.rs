@@ -69,7 +69,11 @@ impl Scheduler {
         reply
     }
 
-    async fn list_place(&self, place: &BackupDestination, settings: &Settings) -> anyhow::Result<Vec<StoredBackup>> {
+    pub(super) async fn list_place(
+        &self,
+        place: &BackupDestination,
+        settings: &Settings,
+    ) -> anyhow::Result<Vec<StoredBackup>> {
         let destination = self.open(place.clone(), settings).await?;
         let _cancel = destination.cancel_on_drop();
         let (names, store) = (self.names(), self.source.ops.store());
@@ -95,7 +99,7 @@ impl Scheduler {
         Ok(backups.collect())
     }
 
-    async fn ask(&self, member: &Member) -> anyhow::Result<ListBackupsReply> {
+    pub(super) async fn ask(&self, member: &Member) -> anyhow::Result<ListBackupsReply> {
         let tls = ClientTls::to_member(&self.source.credentials)?.only_member(&member.name);
         let connection = Connection::to_distant_member(format!("https://{}", member.api_address), tls);
         let mut client = ScheduledBackupsClient::new(connection.chan());

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures::{Stream, StreamExt as _};
+use jiff::Timestamp;
 use tokio::io::AsyncReadExt as _;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -20,7 +21,7 @@ use trellis_backup::destination::Destination;
 use trellis_backup::directory::Directory;
 use trellis_backup::format::Partial;
 use trellis_backup::retention::{Kind, Names, Retention};
-use trellis_model::settings::BACKUP_STALL_TIMEOUT;
+use trellis_model::settings::{BACKUP_STALL_TIMEOUT, BackupDestination};
 use trellis_proto::api::backup_copies_client::BackupCopiesClient;
 use trellis_proto::api::backup_copy_part::Part;
 use trellis_proto::api::{BackupCopyHead, BackupCopyPart};
@@ -70,10 +71,26 @@ pub enum StoreError {
 impl Scheduler {
     /// Returns `None` if this is the only member.
     pub(super) async fn copy_to_member(&self, file: &Written, limit: Duration) -> Result<Option<MemberCopy>, NoCopy> {
+        let head = BackupCopyHead { name: file.name.clone(), bytes: file.bytes, has_volume_data: file.volumes() > 0 };
+        self.copy_to_one_of(&self.other_voters(), &file.path, head, limit).await
+    }
+
+    pub(super) fn other_voters(&self) -> Vec<Member> {
+        receivers(self.consensus.members(), self.consensus.id())
+    }
+
+    /// Tries the members in their order. Returns `None` if there is none.
+    pub(super) async fn copy_to_one_of(
+        &self,
+        members: &[Member],
+        path: &str,
+        head: BackupCopyHead,
+        limit: Duration,
+    ) -> Result<Option<MemberCopy>, NoCopy> {
         let mut failures = Vec::new();
-        for member in receivers(self.consensus.members(), self.consensus.id()) {
-            match self.send_copy(&member, file, limit).await {
-                Ok(path) => return Ok(Some(MemberCopy { member: member.name, path })),
+        for member in members {
+            match self.send_copy(member, path, head.clone(), limit).await {
+                Ok(path) => return Ok(Some(MemberCopy { member: member.name.clone(), path })),
                 Err(error) => {
                     tracing::warn!(member = member.name, %error, "cannot copy a backup to another member");
                     failures.push(format!("member {}: {error}", member.name));
@@ -84,13 +101,19 @@ impl Scheduler {
     }
 
     /// Returns the path on that member.
-    async fn send_copy(&self, member: &Member, file: &Written, limit: Duration) -> Result<String, SendError> {
+    async fn send_copy(
+        &self,
+        member: &Member,
+        path: &str,
+        head: BackupCopyHead,
+        limit: Duration,
+    ) -> Result<String, SendError> {
         let tls = ClientTls::to_member(&self.source.credentials)?.only_member(&member.name);
         let connection = Connection::to_distant_member(format!("https://{}", member.api_address), tls).for_bulk();
         let mut client = BackupCopiesClient::new(connection.chan());
         let (sender, parts) = mpsc::channel(2);
         let feeding = async {
-            feed(file, sender, limit).await?;
+            feed(path, head, sender, limit).await?;
             tokio::time::sleep(limit).await;
             Err(SendError::Stalled(limit))
         };
@@ -103,7 +126,7 @@ impl Scheduler {
         }
     }
 
-    /// Stores what the leader sends, and returns its path.
+    /// Stores what another member sends, and returns its path.
     pub async fn store_copy(
         &self,
         mut parts: impl Stream<Item = Result<BackupCopyPart, Status>> + Unpin,
@@ -111,7 +134,8 @@ impl Scheduler {
         // An outdated retention could delete too much.
         self.source.ops.backend().read_barrier().await?;
         let store = self.source.ops.store();
-        let limit = settings::read(store).get(&BACKUP_STALL_TIMEOUT);
+        let settings = settings::read(store);
+        let limit = settings.get(&BACKUP_STALL_TIMEOUT);
         let Some(Part::Head(head)) = next_part(&mut parts, limit).await else { return Err(StoreError::Name) };
         let name = head.name.clone();
         let copy = IncomingCopy {
@@ -128,10 +152,17 @@ impl Scheduler {
             }
         }
         drop(sender);
-        writing.await.map_err(io::Error::from)??;
+        let started = writing.await.map_err(io::Error::from)??.as_second();
         let destination = Destination::Directory(self.default_directory());
         let path = destination.path_of(&name);
-        self.prune(destination, &name, None, &Record::read(store)).await;
+        // Retention counts the new file as the newest. A run's is, even if the clock went back, but an old backup that
+        // is copied again must not displace newer ones.
+        let record = Record::read(store);
+        let is_of_run = record.running.as_ref().is_some_and(|run| run.started <= started);
+        let own = self.list_place(&BackupDestination::Auto, &settings).await;
+        if is_of_run || own.is_ok_and(|own| own.iter().all(|backup| backup.started_unix_seconds <= started)) {
+            self.prune(destination, &name, None, &record).await;
+        }
         Ok(path)
     }
 }
@@ -144,9 +175,13 @@ fn receivers(mut members: Vec<MemberStatus>, own_id: u64) -> Vec<Member> {
 }
 
 /// Ends early if the call does, whose reply then has the reason.
-async fn feed(file: &Written, out: mpsc::Sender<BackupCopyPart>, limit: Duration) -> Result<(), SendError> {
-    let mut input = tokio::fs::File::open(&file.path).await?;
-    let head = BackupCopyHead { name: file.name.clone(), bytes: file.bytes, has_volume_data: file.volumes() > 0 };
+async fn feed(
+    path: &str,
+    head: BackupCopyHead,
+    out: mpsc::Sender<BackupCopyPart>,
+    limit: Duration,
+) -> Result<(), SendError> {
+    let mut input = tokio::fs::File::open(path).await?;
     let mut part = Part::Head(head);
     loop {
         let sending = timeout(limit, out.send(BackupCopyPart { part: Some(part) }));
@@ -178,13 +213,13 @@ struct IncomingCopy {
 }
 
 impl IncomingCopy {
-    /// Blocks. The file gets its name only when all of it is on disk.
-    fn write(self, chunks: impl Iterator<Item = Bytes>) -> Result<(), StoreError> {
+    /// Blocks. The file gets its name only when all of it is on disk. Returns the backup's time.
+    fn write(self, chunks: impl Iterator<Item = Bytes>) -> Result<Timestamp, StoreError> {
         let Self { head, directory, names, expiry } = self;
         let Some((started, Kind::Complete | Kind::Incomplete)) = names.parse(&head.name) else {
             return Err(StoreError::Name);
         };
-        directory.prepare(&names)?;
+        let _lock = directory.prepare(&names)?;
         let path = directory.path.join(&head.name);
         // `prepare` recognizes a partial file by this name.
         let partial = Partial::create(&directory.path.join(names.name(started, Kind::Complete)))?;
@@ -200,7 +235,8 @@ impl IncomingCopy {
         if missing > 0 {
             return Err(StoreError::Length(head.bytes));
         }
-        Ok(partial.persist(&path)?)
+        partial.persist(&path)?;
+        Ok(started)
     }
 }
 
@@ -209,8 +245,6 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use std::fs;
     use std::os::unix::fs::PermissionsExt as _;
-
-    use jiff::Timestamp;
 
     use super::*;
 
@@ -239,6 +273,21 @@ mod tests {
         let path = directory.path.join(ours);
         assert_eq!(fs::read(&path).unwrap(), b"abcd");
         assert_eq!(fs::metadata(path).unwrap().permissions().mode() & 0o077, 0);
+    }
+
+    #[test]
+    fn the_directory_is_locked_while_a_copy_arrives() {
+        let temporary = tempfile::tempdir().unwrap();
+        let directory = Directory { path: temporary.path().to_owned(), is_default: true };
+        let names = Names::of_cluster("our CA");
+        let name = names.name(Timestamp::UNIX_EPOCH, Kind::Complete);
+        let head = BackupCopyHead { name, bytes: 2, has_volume_data: false };
+        let chunks = std::iter::once_with(|| {
+            let second_writer = fs::File::open(temporary.path()).unwrap().try_lock();
+            assert!(matches!(second_writer, Err(fs::TryLockError::WouldBlock)));
+            Bytes::from("ab")
+        });
+        IncomingCopy { head, directory, names, expiry: None }.write(chunks).unwrap();
     }
 
     #[test]

@@ -92,7 +92,7 @@ impl Job {
 
     fn write_file(&self, directory: &Directory, input: Input) -> Result<Written, Error> {
         let watchdog = &self.watchdog;
-        watchdog.watch(|| directory.prepare(&self.names))?;
+        let _lock = watchdog.watch(|| directory.prepare(&self.names))?;
         let path = directory.path.join(self.name(Kind::Complete));
         let partial = watchdog.watch(|| Partial::create(&path))?;
         let file = partial.file().try_clone()?;

@@ -7,6 +7,7 @@ pub mod copies;
 mod inventory;
 mod job;
 pub mod namespace;
+mod repair;
 mod requester;
 #[cfg(test)]
 mod restic_tests;

@@ -79,7 +79,10 @@ impl Scheduler {
             scheduler.source.ops = fenced;
             scheduler.lead()
         };
-        while_leading(&self.source.ops, self.consensus.leadership(), task).await;
+        tokio::select! {
+            () = while_leading(&self.source.ops, self.consensus.leadership(), task) => {}
+            never = self.keep_two_copies() => match never {},
+        }
     }
 
     /// Asks the leader for a run. Returns the ticket for [`Record::result_of`].
@@ -193,7 +196,7 @@ impl Scheduler {
         record.finish(run, Timestamp::now().as_second());
     }
 
-    async fn record_warning(&self, reason: &str, message: &str) {
+    pub(super) async fn record_warning(&self, reason: &str, message: &str) {
         let time = Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
         let event = json!({
             "apiVersion": "v1", "kind": "Event",

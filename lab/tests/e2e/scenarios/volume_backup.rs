@@ -32,6 +32,7 @@ use crate::{
 pub const SCENARIOS: &[Scenario] = &[
     Scenario::new("scheduled_backups_are_pruned_and_reported_by_every_member", scheduled).long().faults(),
     Scenario::new("a_backup_outlives_the_leaders_machine", lost_machine::restore_from_the_copy),
+    Scenario::new("backups_are_copied_again_after_a_loss", lost_machine::copy_again).long(),
     Scenario::new("a_restore_after_a_lost_machine_names_what_it_passes_over", lost_machine::restore_volumes).long(),
     Scenario::new("a_backup_leaves_a_quarter_of_the_disk_free", room::quarter).long(),
     Scenario::new("a_backup_shows_replicas_at_one_instant", instant::with_local_copies),
@@ -247,9 +248,8 @@ fn scheduled(cluster: &mut Cluster) -> Outcome {
 
     let listed = listed_backups(cluster);
     assert!(listed.iter().any(|backup| backup["member"] == first["member"]), "{listed:?}");
-    let newest = &listed[listed.len() - 2..];
     for member in [&last["member"], &last["copyMember"]] {
-        let file = newest.iter().find(|backup| backup["member"] == *member).unwrap();
+        let file = listed.iter().rfind(|backup| backup["member"] == *member).unwrap();
         assert!(["path", "bytes", "started"].iter().all(|key| file[key] == last[key]), "{listed:?}");
     }
 

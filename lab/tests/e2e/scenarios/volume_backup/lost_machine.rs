@@ -12,12 +12,18 @@ pub fn restore_from_the_copy(_: &mut Cluster) -> Outcome {
     assert!(cluster.trellis(&["cluster", "backup", "--now"]).ok().contains("has a copy"));
     let status = backup_status(cluster);
     assert!(status["lastSuccess"]["volumes"] == 2 && status["onlyOnDataDisk"] == false, "{status}");
-    let survivor = status["lastSuccess"]["copyMember"].as_str().unwrap();
+    let survivor = *others.iter().find(|name| status["lastSuccess"]["copyMember"] != **name).unwrap();
+    let original = fs::read(file_of(cluster, &status["lastSuccess"])).unwrap();
 
+    // The restore uses the member that had no copy before the loss.
     cluster.lab.kill(leader).unwrap();
+    let mut remaining = others.clone();
+    remaining.sort_unstable();
+    wait_status(cluster, "a new copy", |status| status["lastSuccess"]["nowOn"] == json!(remaining));
     let listed = listed_backups(cluster);
-    let [copy] = &listed[..] else { panic!("{listed:?}") };
-    assert!(copy["member"] == survivor && copy["complete"] == true, "{copy}");
+    let copy = listed.iter().find(|backup| backup["member"] == survivor).unwrap();
+    assert!(listed.len() == 2 && copy["complete"] == true, "{listed:?}");
+    assert!(fs::read(file_of(cluster, copy)).unwrap() == original);
     let env = BTreeMap::from([(PASSPHRASE.0.to_owned(), PASSPHRASE.1.to_owned())]);
     let program = format!("{NODE_BIN}/trellis");
     let mapping = format!("--map-node={leader}={survivor}");
@@ -29,6 +35,39 @@ pub fn restore_from_the_copy(_: &mut Cluster) -> Outcome {
     let reset = cluster.lab_command(&["exec", survivor, "--", "trellis", "node", "reset", "--yes", "--grace-period=0"]);
     assert!(reset.ok().contains("kept the backups in /var/lib/trellis/control-plane/backups"));
     assert!(file_of(cluster, copy).exists());
+    Outcome::Passed
+}
+
+/// While a node is dead, the last complete backup is not the newest, and both need two copies.
+pub fn copy_again(_: &mut Cluster) -> Outcome {
+    let cluster = &Cluster::up_named("a", &["--control-planes", "3", "--workers", "1"], &[]).unwrap();
+    start_on(cluster, "n4", &["n1", "n2", "n3"]);
+    create_passphrase(cluster);
+    cluster.trellis(&["cluster", "settings", "set", "backup-retention=1"]).ok();
+    cluster.trellis(&["cluster", "backup", "--now"]).ok();
+    cluster.lab.kill("n4").unwrap();
+    until("an incomplete backup", || {
+        let ran = cluster.trellis(&["cluster", "backup", "--now"]);
+        if ran.stderr.contains("it is incomplete") { Ok(()) } else { Err(ran.stderr) }
+    });
+    let two_of_each = || {
+        until("two copies of both backups", || {
+            let listed = listed_backups(cluster);
+            let complete: Vec<bool> = listed.iter().map(|backup| backup["complete"] == true).collect();
+            if complete == [true, true, false, false] { Ok(listed) } else { Err(format!("{listed:?}")) }
+        })
+    };
+
+    // The older backup's new copy must not make the newer one expire.
+    let before = two_of_each();
+    fs::remove_file(file_of(cluster, &before[0])).unwrap();
+    assert_eq!(two_of_each()[2..], before[2..]);
+
+    let holder = before[2]["member"].as_str().unwrap();
+    cluster.lab_command(&["wipe", holder]).ok();
+    let after = two_of_each();
+    assert!(after.iter().all(|backup| backup["member"] != holder), "{after:?}");
+    with_file(cluster, "restore", &file_of(cluster, &after[0]), &["--dry-run"]).ok();
     Outcome::Passed
 }
 
