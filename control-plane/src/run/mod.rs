@@ -192,7 +192,8 @@ pub async fn start(mut settings: Settings, stop: CancellationToken) -> Result<Ru
     let auditor = servers::serve_api(&settings, api_at, &consensus, &ops, &heartbeats, &servers, &mut tasks).await?;
     let controllers = beside(&settings, &consensus, &ops, registry, gossip, &servers, &mut tasks)?;
     let backups = backup_scheduler(&settings, &consensus, &ops, auditor);
-    tasks.spawn(servers.clone().run_until_cancelled_owned(backups.run()).map(drop));
+    // The future is large, and an unoptimized build copies it on the stack for each wrapper.
+    tasks.spawn(servers.clone().run_until_cancelled_owned(Box::pin(backups.run())).map(drop));
     tracing::info!(id = identity.id, api = %api_at, peers = %peer_at, "serving");
     Ok(Running { consensus, ops, tasks, servers, controllers, heartbeats, settings })
 }
