@@ -52,7 +52,10 @@ fn next_run(status: &BackupStatus) -> Option<String> {
 
 /// The members that answer and have the run's file. `None` if it was not copied to a member.
 fn holders<'a>(run: &BackupRun, stored: &'a [StoredBackup]) -> Option<Vec<&'a str>> {
-    let name = Path::new(&run.path).file_name().filter(|_| !run.copy_member.is_empty())?;
+    if run.copy_member.is_empty() {
+        return None;
+    }
+    let name = Path::new(&run.path).file_name()?;
     let files = stored.iter().filter(|file| !file.member.is_empty() && Path::new(&file.location).ends_with(name));
     Some(files.map(|file| file.member.as_str()).collect())
 }
