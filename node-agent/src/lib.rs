@@ -4,7 +4,7 @@
 //!
 //! | Layer, from the top | Holds |
 //! |---|---|
-//! | `cli`, [`app`], [`end`], [`rollback`] | The commands: running the agent, ending its Pods, and preparing a downgrade |
+//! | `cli`, [`app`], [`end`] | The commands: running the agent, and ending its Pods |
 //! | [`server`] | Port 10250: logs, exec, port-forward and images for members; the kubelet's metrics |
 //! | [`pod`] | The set of all Pods, and the worker that drives each one's [`pod::machine`] |
 //! | [`eviction`], [`image`], `disk_health`, `monitoring` | Evicting Pods, pulling and collecting images, and watching the node's health |
