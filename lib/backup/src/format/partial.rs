@@ -1,12 +1,9 @@
 use std::fs::File;
 use std::io;
 use std::path::Path;
-use std::sync::mpsc::{self, RecvTimeoutError, Sender};
-use std::time::Duration;
+use std::sync::mpsc::Sender;
 
 use trellis_atomic_file::AtomicFile;
-
-const FLUSH_PERIOD: Duration = Duration::from_millis(250);
 
 /// A private file, `TARGET.PID.partial`, that is deleted unless it gets its final name.
 #[derive(Debug)]
@@ -43,6 +40,10 @@ impl Partial {
 #[cfg(target_os = "linux")]
 fn flush_periodically(file: &File) -> io::Result<Sender<()>> {
     use std::os::fd::AsRawFd as _;
+    use std::sync::mpsc::{self, RecvTimeoutError};
+    use std::time::Duration;
+
+    const FLUSH_PERIOD: Duration = Duration::from_millis(250);
     // Linux reports a write error once to each open file, so a mere duplicate would hide it from the final sync.
     let reopened = File::open(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
     let (running, stopped) = mpsc::channel::<()>();
